@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
-from typing import Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 import msgspec
 
@@ -13,6 +13,9 @@ from fdn.handlers.stream_flow_control import concurrent_read_error
 from fdn.handlers.worker_tasks import yield_to_loop
 from fdn.messages.payloads import DECODE_ERRORS, open_parcel, validation_error
 from fdn.transports.parcel import Body, Parcel
+
+if TYPE_CHECKING:
+    from fdn.client.call_attempts import CallAttempts
 
 __all__ = ("Stream",)
 
@@ -43,21 +46,27 @@ class Stream(Generic[T]):
         target: str,
         opener: Callable[[], Awaitable[OpenCall]],
         decoder: "msgspec.msgpack.Decoder[T]",
+        *,
         timeout_s: float,
+        first_timeout_s: float,
+        attempts: "CallAttempts | None",
         loop: asyncio.AbstractEventLoop,
-        tried: list[str] | None = None,
-        has_other: Callable[[Error], bool] = lambda error: False,
-        address_of: Callable[[str], str] = str,
+        tried: list[str],
+        has_other: Callable[[Error], bool],
+        address_of: Callable[[str], str],
     ) -> None:
         self.target = target
         self._opener = opener
         # the instances that have refused the call before it began; `opener` avoids them
-        self._tried = [] if tried is None else tried
+        self._tried = tried
         self._has_other = has_other  # whether the error is a refusal of the arguments, and an untried one remains
         self._address_of = address_of
         self._decoder = decoder
         self._decode = decoder.decode
         self._timeout_s = timeout_s
+        self._first_timeout_s = first_timeout_s
+        self._attempts = attempts  # None without `wait=` and `retry=`
+        self._is_entered_unread = False
         self._loop = loop
         self._call: OpenCall | None = None
         self._opening = self._closed = False
@@ -85,6 +94,7 @@ class Stream(Generic[T]):
             raise BadRequest(f"this stream of {self.target} has been closed", hint="begin it again")
         if self._call is None:
             await self._open()
+            self._is_entered_unread = True
         return self
 
     async def __aexit__(self, *exception: object) -> None:
@@ -97,7 +107,7 @@ class Stream(Generic[T]):
         """Return the next item.
 
         Raises:
-            DeadlineExceeded: No item arrived within `timeout`, or the scope's deadline has passed.
+            DeadlineExceeded: No item arrived within `timeout` or `first_timeout`, or the scope's deadline has passed.
             BadRequest: The item does not match the expected type, or another task is reading.
             Error: As the handler raised it, after all items that it had yielded.
         """
@@ -111,7 +121,7 @@ class Stream(Generic[T]):
         body = call.received.take()
         if body is None:
             self._reads = 0
-            body = await self._wait(call)
+            body = await (self._wait(call) if call.received.items_received else self._wait_first(call))
             call = self._call or call
         try:
             return self._decode(body) if type(body) is not Parcel else open_parcel(body, self._decoder)
@@ -123,6 +133,8 @@ class Stream(Generic[T]):
     async def aclose(self) -> None:
         """Close the stream, and wait for the cleanup of its request stream. Repeated calls are harmless."""
         self._closed = True
+        if self._attempts is not None:
+            self._attempts.abandon()
         if self._call is not None:
             self._call.close()
             await self._call.wait_closed()
@@ -154,26 +166,48 @@ class Stream(Generic[T]):
         self._tried.append(call.instance)
         return bool(error.facts.get("not_begun") and error.node == call.node) or self._has_other(error)
 
-    async def _wait(self, call: OpenCall) -> Body:
-        """Wait for the next item. Reopen the call on another instance if this instance has not begun it."""
+    async def _wait_first(self, call: OpenCall) -> Body:
+        """Wait for the first item. Reopen the call if its instance has not begun it, or if `_attempts` allows it."""
+        attempts = self._attempts
         try:
-            body = await call.next_body(self._timeout_s)
+            if attempts is not None and self._is_entered_unread:
+                attempts.begin()  # the time between `async with` and the first read does not count
+            while True:
+                try:
+                    return await self._wait(call)
+                except Error as error:
+                    if not self._may_fail_over(call, error):
+                        if attempts is None or call.received.items_received or call.sender is not None:
+                            raise
+                        await attempts.pause_after(error)
+                call = await self._open()
+        finally:
+            if attempts is not None:
+                attempts.abandon()
+
+    async def _wait(self, call: OpenCall) -> Body:
+        """Wait for the next item of one call."""
+        is_first = not call.received.items_received
+        timeout_s = self._first_timeout_s if is_first else self._timeout_s
+        if self._is_cut_short and not self._closed and is_first:
+            raise self._aborted_error()
+        try:
+            body = await call.next_body(self._attempts.left_s() if is_first and self._attempts else timeout_s)
         except TimeoutError as late:
             # An fdn error that is also a `TimeoutError` has ended the stream; it is not this read's timeout.
             if isinstance(late, Error):
                 raise
             self._is_cut_short = True
-            raise call.time_out(self._timeout_s) from None
+            raise (await call.time_out_first(timeout_s) if is_first else call.time_out(timeout_s)) from None
         except asyncio.CancelledError:
             call.close()
             self._is_cut_short = True
             raise
-        except Error as error:
-            if not self._may_fail_over(call, error):
-                raise
-            return await self._wait(await self._open())
         if body is None:
             if self._is_cut_short and not self._closed:
-                raise Cancelled(f"an earlier read has aborted the stream of {self.target}", hint="begin it again")
+                raise self._aborted_error()
             raise StopAsyncIteration
         return body
+
+    def _aborted_error(self) -> Cancelled:
+        return Cancelled(f"an earlier read has aborted the stream of {self.target}", hint="begin it again")

@@ -10,6 +10,7 @@ A *switched* call is one that this node forwards without a task; see `fdn.calls.
 """
 
 import asyncio
+import contextlib
 import functools
 import logging
 import math
@@ -21,7 +22,7 @@ from fdn.calls.open_calls import MovedCalls
 from fdn.calls.pending_calls import decode_error, lost_call
 from fdn.calls.switch import CallSwitch, SwitchedCall
 from fdn.errors import BadRequest, Cancelled, DeadlineExceeded, Error, Overloaded, Unreachable, may_have_run
-from fdn.handlers.request_stream import WITHDRAWN
+from fdn.handlers.request_stream import LATE, WITHDRAWN
 from fdn.handlers.stream_flow_control import (
     REPLY_STREAM,
     REQUEST_STREAM,
@@ -42,6 +43,7 @@ from fdn.settings import Settings
 from fdn.transports.buffer_ownership import owned_parcel
 from fdn.transports.parcel import Body, Parcel
 from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey
+from fdn.values.late_streams import REASON_WAIT_S, slot_error
 
 __all__ = ("Items", "OpenCall", "StreamCaller")
 
@@ -187,6 +189,29 @@ class OpenCall:
 
     def time_out(self, timeout_s: float) -> DeadlineExceeded:
         """Close the call after a timeout, and return the error to raise."""
+        late = self._report_timeout(timeout_s)
+        self.close()
+        return late
+
+    async def time_out_first(self, timeout_s: float) -> Error:
+        """Act as `time_out` for a stream without any item. Return the callee's error if the call has had no slot."""
+        late = self._report_timeout(timeout_s)
+        try:
+            self.cancel_as_late()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(REASON_WAIT_S):
+                    await self.received.wait()
+            return slot_error(self.received.failure) or late
+        finally:
+            self.close()
+
+    def cancel_as_late(self) -> None:
+        """Cancel the handler, but keep the call open for the ERROR in which the callee tells how far it has come."""
+        if self.first_reply is not None:  # for load balancing, that ERROR is no failure of the instance
+            self.first_reply.cancel()
+        self.send_exempt(Envelope(Kind.CANCEL, "", self.call_id, 0, None, LATE))
+
+    def _report_timeout(self, timeout_s: float) -> DeadlineExceeded:
         passed = asyncio.get_running_loop().time() >= self.ends_at
         when = "before the deadline" if passed else f"in {timeout_s:g} s"
         late = DeadlineExceeded(
@@ -195,7 +220,6 @@ class OpenCall:
             node=self.node,
         )
         self.report_end(late)
-        self.close()
         return late
 
     def report_end(self, error: BaseException | None) -> None:

@@ -30,7 +30,7 @@ class CallRetries:
         self._retry = retry
         self._rand = rand
         self._made = 0
-        self._may_have_run = False
+        self.may_have_run = False  # whether a failed attempt may have run
 
     def with_retries_left(self, meta: Mapping[int, Any] | None) -> Mapping[int, Any] | None:
         """Return `meta` with the number of retries left, which replace those of a policy at the node."""
@@ -43,10 +43,10 @@ class CallRetries:
         """
         # a refusal by a stopping node does not count as an attempt
         awaits_move = error.retryable and error.facts.get("stopping")
-        if self._may_have_run:
+        if self.may_have_run:
             may_have_run(error)
         # A retryable error proves that the attempt has not run.
-        self._may_have_run = not error.retryable
+        self.may_have_run = not error.retryable
         if awaits_move:
             return _MOVE_BACKOFF_S
         if self._made >= self._left or not error.transient:

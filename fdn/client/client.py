@@ -311,6 +311,7 @@ class Client(ClientServingMethods):
         timeout: Duration | None = None,
         headers: Mapping[str, str] | None = None,
         retry: Retry | int | None = None,
+        wait: bool | Duration = False,
         channel: str = "data",
         key: str | bytes | None = None,
         priority: int | None = None,
@@ -328,6 +329,8 @@ class Client(ClientServingMethods):
             timeout: The time limit for all attempts together. None uses the client's timeout.
             headers: Baggage for the handler and for every message that the handler sends.
             retry: Retries after transient errors, including a lost node. The handler may then run more than once.
+            wait: Wait while no healthy instance serves `target`. True waits within `timeout`. A duration waits that
+                long before `timeout` begins. An earlier `fdn.deadline` wins. Waiting uses up no retry.
             channel: `data` for services. `coordination` sends an `fdn.*` request to the connected node, which answers
                 even while its user code is stuck.
             key: A partition key. Messages with one key reach one instance in order, while the set of instances is
@@ -340,6 +343,7 @@ class Client(ClientServingMethods):
 
         Raises:
             Error: The handler or the cluster reported an error.
+            NotFound: No node offers `target`, or `wait` has ended without a healthy instance.
             DeadlineExceeded: No reply came in time. The handler is cancelled.
             Unreachable: The connection was lost. `facts["maybe_carried_out"]` is true if the call had been sent.
         """
@@ -360,10 +364,13 @@ class Client(ClientServingMethods):
                 (direct := self._direct)
                 and items is None
                 and key is None
-                and not (retry or priority or match or policy or wants_instance)
+                and not (retry or priority or match or policy or wants_instance or wait is not False)
             ):
                 result = await direct.call(target, payload, timeout, headers, send_options)
                 return decode(result)
+        if wait is not False:
+            waiting = self._call_waiting(target, payload, items, timeout, headers, retry, wait, channel, send_options)
+            return decode(await waiting)
         if items is None:
             if self._checked_on != get_ident():
                 self._bind()
@@ -387,13 +394,14 @@ class Client(ClientServingMethods):
                 )
             )
             return decode(result)
-        pending = await self._run_steps(
-            self._open_streaming_call(target, payload, timeout, headers, retry, channel, send_options)
-        )
+        opening = self._open_streaming_call(target, payload, timeout, headers, retry, channel, send_options)
+        return decode(await self._call_with_items(opening, items))
+
+    async def _call_with_items(self, opening: Steps[Pending], items: Iterable[Any] | AsyncIterable[Any]) -> Body:
+        pending = await self._run_steps(opening)
         feeding = self._feed(pending, items)
         try:
-            result = await self._run_steps(self._operations.wait_for_reply(pending))
-            return decode(result)
+            return await self._run_steps(self._operations.wait_for_reply(pending))
         finally:
             await end_task(feeding)
             self._forget(pending)

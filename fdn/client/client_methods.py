@@ -12,9 +12,11 @@ from typing import TYPE_CHECKING, Any, Generic, Never, TypeVar, Unpack, cast, ov
 
 from fdn.client.awaitables import resolved
 from fdn.client.child_runs import end_with_child
-from fdn.client.client_operations import node_timeout_s
+from fdn.client.client_operations import Steps, node_timeout_s
+from fdn.client.codec import Meta
 from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import Driver, decode_as
+from fdn.client.pending import Pending
 from fdn.client.scopes import meta_of, remaining_s, within_deadline
 from fdn.client.shared_methods import SharedCoordinationMethods
 from fdn.errors import ConfigError, Error, NotFound
@@ -22,7 +24,7 @@ from fdn.messages.retries_argument import valid_retries
 from fdn.parts import resolve
 from fdn.system_requests.api_variants import add_handles
 from fdn.values.argument_notes import payload_of
-from fdn.values.durations import Duration, to_seconds
+from fdn.values.durations import Duration, positive_seconds, to_seconds
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -225,6 +227,9 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         *,
         items: Iterable[Any] | AsyncIterable[Any] | None = None,
         timeout: Duration | None = None,
+        first_timeout: Duration | None = None,
+        retry: Retry | int | None = None,
+        wait: bool | Duration = False,
         headers: Mapping[str, str] | None = None,
         key: str | bytes | None = None,
         priority: int | None = None,
@@ -240,29 +245,51 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             payload: The handler's argument: plain values, a dataclass, a `msgspec.Struct` or a pydantic model.
             items: A request stream, which a task or thread sends while the reply is read.
             timeout: The longest wait for each item. None uses the client's timeout.
+            first_timeout: The longest wait for the first item, over all attempts. It includes the wait for one of the
+                service's `concurrency` slots. None uses `timeout`.
+            retry: Retries after transient errors, until the first item has arrived. The handler may then begin more
+                than once. A stream with `items` refuses the option.
+            wait: Wait while no healthy instance serves `target`. True waits within `first_timeout`. A duration waits
+                that long before `first_timeout` begins. A read then raises `NotFound`.
             headers: Baggage for the handler and for every message that the handler sends.
             key: A partition key. Messages with one key reach one instance in order, while the set of instances is
                 stable.
             priority: -4 to 4. Higher priorities leave the connected node first. The client itself sends in order.
             when_full: `wait` or `refuse` when the send queue or the receiver is full. None waits.
             match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
-            policy: As for `call`. The stream counts as one call while it is open, and is never retried or hedged.
+            policy: As for `call`. The stream counts as one call while it is open, and the policy never repeats it.
             returns: The type of each item. None yields plain values.
         """
+        from fdn.client.stream_start import StreamStart
+
         if when_full is not None:
             self._check_room("data", target, when_full)
         payload = payload_of(target, payload)
-        opening = self._operations.open(
-            target,
-            payload,
-            timeout=timeout,
-            headers=headers,
-            streams_reply=True,
-            streams_request=items is not None,
-            send_options=meta_of(self, key, priority, match, None, policy),
-            total_timeout_s=remaining_s(target),
-        )
-        stream: ClientStream[Decoded] = resolve(self._STREAM)(self, opening, items, timeout, decode_as(returns), target)
+        meta = meta_of(self, key, priority, match, None, policy)
+        first = timeout if first_timeout is None else positive_seconds("first_timeout", first_timeout)
+        ends_at = None if (left_s := remaining_s(target)) is None else self._clock() + left_s
+        attempts = None
+        if wait is not False or retry is not None:
+            first_s = self._operations.timeout_s if first is None else positive_seconds("timeout", first)
+            attempts = self._attempts_of(target, wait, retry, first_s, items)
+            attempts.begin()  # takes the deadline of this code, which need not be the reader
+            if attempts.waits:
+                meta[Meta.WAITS] = True
+
+        def open_call() -> Steps[Pending]:
+            return self._operations.open(
+                target,
+                payload,
+                timeout=first if attempts is None else attempts.left_s(),
+                headers=headers,
+                streams_reply=True,
+                streams_request=items is not None,
+                send_options=meta,
+                total_timeout_s=None if ends_at is None else ends_at - self._clock(),
+            )
+
+        start = StreamStart(open_call, first, attempts)
+        stream: ClientStream[Decoded] = resolve(self._STREAM)(self, start, items, timeout, decode_as(returns), target)
         return stream
 
     async def cast_many(self, target: str, payloads: Iterable[Any]) -> None:

@@ -336,12 +336,28 @@ class ClientOperations:
                     raise stream.reply.error
                 return END
             if self._clock() >= silent_at:
-                raise DeadlineExceeded(
-                    f"{stream.target} does not answer: no reply and no item in {self.timeout_of(timeout):g} s",
-                    hint="allow more time with timeout= or --timeout; for a stream, it limits the wait for each item",
-                )
+                raise _silence_error(stream, self.timeout_of(timeout))
             yield Wait(stream.signal, silent_at)
         return self.core.take_item(stream)
+
+    def first_item(self, stream: ReplyStream, left_s: float, timeout_s: float) -> Steps[Any]:
+        """Act as `next_item` for a stream without any item yet. `left_s` is what remains of its limit `timeout_s`."""
+        if (yield from self._wait_for_frame(stream, left_s)):
+            return (yield from self.next_item(stream, timeout_s))
+        from fdn.values.late_streams import REASON_WAIT_S, slot_error
+
+        if self.core.cancel_as_late(stream):
+            yield from self._wait_for_frame(stream, REASON_WAIT_S)
+        raise slot_error(stream.reply.error) or _silence_error(stream, timeout_s)
+
+    def _wait_for_frame(self, stream: ReplyStream, timeout_s: float) -> Steps[bool]:
+        """Wait for an item or the end of a stream. Return False after the timeout."""
+        silent_at = self._clock() + timeout_s
+        while not (len(stream.reply) or stream.over):
+            if self._clock() >= silent_at:
+                return False
+            yield Wait(stream.signal, silent_at)
+        return True
 
     def wait_first_credit(self, pending: Pending) -> Steps[bool]:
         """Wait until the callee is ready for a request stream. Return False if the call has ended or expired."""
@@ -693,6 +709,13 @@ class ClientOperations:
         if seconds <= 0:
             raise BadRequest(f"timeout={seconds:g}", hint="expected seconds above 0; math.inf sets no limit")
         return self._clock() + seconds
+
+
+def _silence_error(stream: ReplyStream, timeout_s: float) -> DeadlineExceeded:
+    return DeadlineExceeded(
+        f"{stream.target} does not answer: no reply and no item in {timeout_s:g} s",
+        hint="allow more time with timeout= or --timeout; for a stream, it limits the wait for each item",
+    )
 
 
 def node_timeout_s(timeout_s: float) -> float:

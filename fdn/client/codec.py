@@ -122,6 +122,7 @@ class Meta:
     NEXT: Final = 44
     POLICY: Final = 48
     HEADS: Final = 52
+    WAITS: Final = 53
 
 
 class ReceivedEnvelope(NamedTuple):

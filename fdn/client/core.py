@@ -382,6 +382,13 @@ class Core(CoreJobs, ConnectionListener):
             link.send_queue.put(QueuedEnvelope(Kind.CANCEL, "", pending.number))
         pending.fail(Error("this call was given up"))  # stops the code that still produces the call's request stream
 
+    def cancel_as_late(self, pending: Pending) -> bool:
+        """Cancel a sent call, but keep it for the ERROR that says why it is late. Return False if none can come."""
+        link = self.link_of(pending)
+        if is_sent := pending.sent and link.ready:
+            link.send_queue.put(QueuedEnvelope(Kind.CANCEL, "", pending.number, encode("late")))
+        return is_sent
+
     def abort_call(self, link: ClientLink, number: int, error: Error, *, is_job: bool) -> None:
         """Fail an open call or a job, at both ends."""
         if is_job:

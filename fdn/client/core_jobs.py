@@ -265,6 +265,7 @@ class CoreJobs:
             self.fill_slots(job.service, now)
 
     def _cancel_job(self, job: ClientJob) -> None:
+        job.is_cancelled = True
         job.end()
         self._effects.append(CancelJob(job))
 

@@ -14,10 +14,11 @@ from collections.abc import Callable, Collection, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fdn.client.awaitables import resolved, start_task
-from fdn.client.bodies import Decode, plain
+from fdn.client.bodies import Body, Decode, plain
 from fdn.client.client_operations import ClientOperations, Steps
 from fdn.client.client_reference import ClientReference
 from fdn.client.client_stops import ClientStops
+from fdn.client.codec import Meta
 from fdn.client.connection import Phase
 from fdn.client.core import Core
 from fdn.client.environment import (
@@ -35,13 +36,14 @@ from fdn.client.serving import ClientJob, ServedName, own_service_var
 from fdn.errors import BadRequest, ConfigError, Error, Overloaded, raised_by_handler
 from fdn.parts import TASK_WORKER, resolve
 from fdn.receiving.source import own_subscription_var
-from fdn.values.durations import Duration, to_seconds
+from fdn.values.durations import Duration, positive_seconds, to_seconds
 from fdn.values.entropy import random_bits, random_bytes
 from fdn.values.imported_modules import is_interactive_session
 from fdn.values.monotonic_clock import monotonic
 from fdn.values.replies import Reply, value_type_of
 
 if TYPE_CHECKING:
+    from fdn.client.call_attempts import CallAttempts
     from fdn.client.client_keys import ClientKeys
     from fdn.client.client_sockets import ClientSockets
     from fdn.client.direct import ClientAccess, DirectCalls
@@ -92,6 +94,7 @@ class Driver:
         def _run_now(self, function: Callable[..., _T], *arguments: Any) -> _T: ...
         def _request_items(self, job: ClientJob) -> Any: ...
         def _feed(self, pending: Pending, items: Any) -> Any: ...
+        def _call_with_items(self, opening: Steps[Pending], items: Any) -> Any: ...
         def _push(self) -> None: ...
         def _runners(self) -> dict[ClientJob, Any]: ...  # the task or thread of each running job, the oldest first
         def _from_finalizer(self, function: Callable[[_T], object], argument: _T) -> None: ...
@@ -328,6 +331,57 @@ class Driver:
 
     def _renew_locks(self) -> None:
         """Replace the locks at a child's first use, because a gevent worker patches `threading` after its fork."""
+
+    def _attempts_of(
+        self, target: str, wait: bool | Duration, retry: object, timeout_s: float, items: object
+    ) -> "CallAttempts":
+        from fdn.client.call_attempts import CallAttempts
+
+        return CallAttempts(
+            target,
+            wait=wait,
+            retry=retry,
+            timeout_s=timeout_s,
+            has_items=items is not None,
+            clock=self._clock,
+            sleep=lambda seconds: self._await_steps(self._operations.back_off(seconds)),
+            rand=self._operations._rand,
+        )
+
+    async def _call_waiting(
+        self,
+        target: str,
+        payload: Any,
+        items: Any,
+        timeout: Duration | None,
+        headers: Any,
+        retry: object,
+        wait: bool | Duration,
+        channel: str,
+        meta: dict[int, Any],
+    ) -> Body:
+        """Make a call with `wait=`, and return the body of its reply."""
+        if channel != "data":
+            raise BadRequest(f"the call of {target} has channel={channel!r} and wait=", hint="omit one of the two")
+        timeout_s = self._operations.timeout_s if timeout is None else positive_seconds("timeout", timeout)
+        attempts = self._attempts_of(target, wait, retry, timeout_s, items)
+        if attempts.waits:
+            meta[Meta.WAITS] = True
+
+        async def attempt() -> Any:
+            left_s = attempts.left_s()
+            if items is not None:
+                opening = self._open_streaming_call(target, payload, left_s, headers, None, channel, meta)
+                return await resolved(self._call_with_items(opening, items))
+            options = attempts.retries.with_retries_left(meta)
+            return await self._await_steps(
+                self._operations.call_encoded(
+                    target, payload, timeout=left_s, headers=headers, retry=None, channel=channel, send_options=options
+                )
+            )
+
+        body: Body = await attempts.run(attempt)
+        return body
 
     def _open_streaming_call(
         self,

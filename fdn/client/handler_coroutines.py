@@ -19,7 +19,7 @@ from fdn.client.driver import Driver
 from fdn.client.pending import Pending
 from fdn.client.scopes import replied
 from fdn.client.serving import ClientJob
-from fdn.errors import BadRequest, Error, may_have_run
+from fdn.errors import BadRequest, Error, WorkerTimeout, may_have_run
 from fdn.messages.handler_spans import SDK, end_span
 from fdn.messages.retries_argument import DRAINED_PAUSE_S_MAX, overdue_thread, retry_pause_s
 from fdn.metrics.error_share import blame_handler
@@ -72,6 +72,8 @@ async def serve_job(client: Driver, job: ClientJob) -> None:
                 replied()
     except BaseException as error:  # SystemExit, too: the caller needs a reply
         submissions.has_ended = True
+        if isinstance(error, WorkerTimeout) or not isinstance(error, Exception):  # a thread may outlive the run
+            job.is_cancelled = True
         if client._BLOCKS and (thread := overdue_thread(error)) and (key := _key_of(job)):
             running = {other: it for other, it in job.service.overdue.items() if not it.done()}
             job.service.overdue = running | {key: thread}

@@ -18,7 +18,7 @@ from fdn.messages.binding import handler_hints, signature_of
 from fdn.messages.delivery_receipt import attempt_of
 from fdn.messages.interceptors import Dispatch, Incoming
 from fdn.metrics.error_share import blame_caller
-from fdn.scopes.context import Context, context_of, get_scope
+from fdn.scopes.context import Context, context_of, get_scope, watch_cancellation
 from fdn.scopes.scope_blocks import note_stream_decorators
 from fdn.values.imported_modules import after_autoreload
 from fdn.values.type_notes import always_note
@@ -146,6 +146,7 @@ class Handler:
         context = context_of(self._receiver(), get_scope(), job.caller, job.target, attempt, key)
         if signature.context_name is not None:
             injected[signature.context_name] = context
+            watch_cancellation(context, lambda: job.is_cancelled)
         if self.dispatch is None:
             return self._function(*arguments, **injected)
 

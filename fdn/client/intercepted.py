@@ -61,8 +61,8 @@ class InterceptedSends:
         stream = self._plain("stream", target, payload, **options)
 
         async def begin(*arguments: Any, **changed: Any) -> Any:
-            stream._stream = await self._client._run_steps(self._plain("stream", *arguments, **changed)._opening)
-            return stream._stream
+            stream._start = self._plain("stream", *arguments, **changed)._start
+            return await stream._send()
 
         stream._open = functools.partial(
             self._send, begin, Outgoing(target, payload, True, None, is_stream=True), options

@@ -66,7 +66,7 @@ class ClientJob:
         request: The caller's request stream, or None.
         streamed: Whether the handler has sent an item of a reply stream.
         over: Whether the job has been replied to, or needs no reply any more.
-        is_cancelled: Whether the node has cancelled a task worker's run, whose reply it still awaits.
+        is_cancelled: Whether the handler should stop. The node still awaits the reply of a task worker's run.
         done: Whether the handler has finished.
         series: The conflation series of a waiting cast with `latest=`, or None.
         leads_run: Whether the other casts of its RUN wait, although slots are free. The driver runs them in this job's

@@ -18,10 +18,11 @@ from fdn.client.client_operations import END, Steps
 from fdn.client.codec import Meta
 from fdn.client.decoded import Decoded
 from fdn.client.inbox import ClientEvent, EncodedEvent, Inbox
-from fdn.client.pending import Pending, ReplyStream
+from fdn.client.pending import ReplyStream
 from fdn.client.scopes import enter
 from fdn.client.serving import ServedName
-from fdn.errors import BadRequest, Cancelled
+from fdn.client.stream_start import StreamStart
+from fdn.errors import BadRequest, Cancelled, Error
 from fdn.messages.conflation import Series
 from fdn.messages.holdups import Holdup
 from fdn.receiving.cursor import finish_readers
@@ -29,6 +30,7 @@ from fdn.receiving.delivery import Outcome
 from fdn.receiving.on_loop import OnLoop
 from fdn.receiving.source import EventSource, locator
 from fdn.values.durations import Duration
+from fdn.values.late_streams import slot_error
 
 if TYPE_CHECKING:
     import asyncio
@@ -193,7 +195,7 @@ class ClientStream(Generic[Decoded]):
     def __init__(
         self,
         client: "Driver",
-        opening: Steps[Pending],
+        start: StreamStart,
         items: Iterable[Any] | AsyncIterable[Any] | None,
         timeout: Duration | None,
         decode: Callable[[Body], Decoded] = plain,
@@ -202,8 +204,8 @@ class ClientStream(Generic[Decoded]):
         self.target = target
         self._client = client
         self._decode = decode
-        # The operation that sends the call; None once `_begin` has started it.
-        self._opening: Steps[Pending] | None = opening
+        self._start = start
+        self._is_begun = self._is_entered = self._is_read = False
         self._items = items
         self._timeout = timeout
         self._stream: ReplyStream | None = None
@@ -218,6 +220,7 @@ class ClientStream(Generic[Decoded]):
 
     async def __aenter__(self) -> "ClientStream[Decoded]":
         await self._begin()
+        self._is_entered = True
         return self
 
     async def __aexit__(self, *exception: object) -> None:
@@ -234,14 +237,19 @@ class ClientStream(Generic[Decoded]):
                 raise Cancelled(f"an earlier read has aborted the stream of {self.target}", hint="begin it again")
             raise StopAsyncIteration
         try:
-            if len(stream.reply):
-                return self._decode(client._run_now(client._core.take_item, stream))
-            if (body := await client._await_steps(client._operations.next_item(stream, self._timeout))) is not END:
+            if not self._is_read:
+                self._is_read = True
+                body = await self._read_first(stream)
+            elif len(stream.reply):
+                body = client._run_now(client._core.take_item, stream)
+            else:
+                body = await client._await_steps(client._operations.next_item(stream, self._timeout))
+            if body is not END:
                 return self._decode(body)
         except BaseException as error:
             await self.aclose()
             # Set after `aclose`, which resets the flag. The handler's own error is the stream's regular end.
-            self._is_cut_short = error is not stream.reply.error
+            self._is_cut_short = error is not (self._stream or stream).reply.error or slot_error(error) is not None
             raise
         await self.aclose()
         raise StopAsyncIteration
@@ -260,6 +268,11 @@ class ClientStream(Generic[Decoded]):
         """Close the stream, and stop its handler. Repeated calls are harmless."""
         self._closed = True
         self._is_cut_short = False
+        if self._start.attempts is not None:
+            self._start.attempts.abandon()
+        await self._end_attempt()
+
+    async def _end_attempt(self) -> None:
         if self._stream is not None:
             self._client._forget(self._stream)
         if self._feed is not None:
@@ -272,14 +285,44 @@ class ClientStream(Generic[Decoded]):
 
     async def _begin(self) -> ReplyStream | None:
         """Send the call, unless it was sent or the stream is closed. Return the reply stream, or None."""
-        if self._opening is not None and not self._closed:
-            opening, self._opening = self._opening, None
-            stream = await (self._client._await_steps(opening) if self._open is None else self._open())
-            assert isinstance(stream, ReplyStream)
-            self._stream = stream
-            if self._items is not None:
-                self._feed = self._client._feed(stream, self._items)
+        if not (self._is_begun or self._closed):
+            self._is_begun = True
+            self._use(await (self._send() if self._open is None else self._open()))
         return self._stream
+
+    async def _send(self) -> ReplyStream:
+        """Send the first attempt that reaches the client's node."""
+        if (attempts := self._start.attempts) is None:
+            return await self._send_once()
+        attempts.begin()
+        return await attempts.run(self._send_once)
+
+    async def _send_once(self) -> ReplyStream:
+        stream = await self._client._await_steps(self._start.open())
+        assert isinstance(stream, ReplyStream)
+        self._stream = stream
+        return stream
+
+    def _use(self, stream: ReplyStream) -> None:
+        self._stream = stream
+        if self._items is not None:
+            self._feed = self._client._feed(stream, self._items)
+
+    async def _read_first(self, stream: ReplyStream) -> Any:
+        """Return the body of the first item, or `END`. Repeat the call as `wait=` and `retry=` allow."""
+        client, attempts = self._client, self._start.attempts
+        timeout_s = client._operations.timeout_of(self._start.timeout)
+        if attempts is None:
+            return await client._await_steps(client._operations.first_item(stream, timeout_s, timeout_s))
+        if self._is_entered:
+            attempts.begin()  # the time between `async with` and the first read does not count
+        while True:
+            try:
+                return await client._await_steps(client._operations.first_item(stream, attempts.left_s(), timeout_s))
+            except Error as error:
+                await self._end_attempt()
+                await attempts.pause_after(error)
+            self._use(stream := await attempts.run(self._send_once))
 
 
 class BaseSubscription(EventSource[ClientEvent[Decoded]]):

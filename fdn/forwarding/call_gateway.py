@@ -34,6 +34,7 @@ from fdn.calls.caller import Caller
 from fdn.calls.flow_queues import FlowQueues, WaitingMessage
 from fdn.calls.loopback import UNCOUNTED_BYTES_MAX
 from fdn.calls.pending_calls import decode_error
+from fdn.calls.readiness import require_healthy
 from fdn.calls.retry import Retry, RetryDecider
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.errors import BadRequest, DeadlineExceeded, Denied, Error, Overloaded, Unreachable, to_wire
@@ -305,10 +306,10 @@ class Gateway:
         """Return the calls of a client that it still waits for. The switched ones are promoted first."""
         return [it for it in self._by_client.get(session, {}).values() if not it.promote().cancelling()]
 
-    def cancel(self, origin: Origin, call_id: int) -> None:
-        """Cancel a call that its client has abandoned."""
+    def cancel(self, origin: Origin, call_id: int, *, is_late: bool) -> None:
+        """Cancel a call that its client has abandoned. If it `is_late`, the callee's ERROR ends it instead."""
         forwarded = self._by_client.get(origin, {}).get(call_id)
-        if forwarded is not None:
+        if forwarded is not None and not (is_late and forwarded.cancel_as_late()):
             forwarded.promote().cancel()
 
     def on_item(self, origin: Origin, envelope: Envelope) -> None:
@@ -602,10 +603,12 @@ class Gateway:
                     timeout_s = max(forwarded.began + forwarded.timeout_s - self._now(), 0.001)
                 # a stopping node would cut the call off; a refusal is safe to retry
                 self._check_ready(forwarded)
+                if MetaKey.WAITS in (envelope.meta or ()):
+                    require_healthy(self._caller, envelope.to, options)
             if envelope.to in DATA_REQUESTS:
                 forwarded.release()
                 reply = await self._serve_data_request(forwarded, sender, timeout_s)
-            elif envelope.to.endswith(EVERY_INSTANCE) and MetaKey.WINDOW in (envelope.meta or ()):
+            elif envelope.to.endswith(EVERY_INSTANCE) and forwarded.reads_stream:
                 await self.call_all(forwarded.origin, envelope, sender, timeout_s)
                 reply = STREAMED
             elif call is None and self.policies.apply_to(envelope):
@@ -615,12 +618,12 @@ class Gateway:
             else:
                 reply = await self._call(forwarded, sender, options, call)
         except Error as error:
-            kind, reply = Kind.ERROR, encode(to_wire(error, node=self._node))
+            kind, reply = Kind.ERROR, self._error_body(error)
         else:
             kind = Kind.REPLY
         # `STREAMED` means that the reply has been sent already, as a stream.
         if reply is not STREAMED:
-            meta = sender.meta if wants_instance or MetaKey.WINDOW in (envelope.meta or ()) else None
+            meta = sender.meta if wants_instance or forwarded.reads_stream else None
             await self._send_reply(forwarded.origin, Envelope(kind, "", envelope.id, 0, meta, reply))
 
     async def _wait_for_start(self, target: str, until: float) -> None:
@@ -778,10 +781,13 @@ class Gateway:
     ) -> object:
         begin, address_of = self._caller.attempts.begin, self._caller.address_of
         with begin(call.node, forwarded.target, options) if forwarded.has_retry else contextlib.nullcontext():
-            return await relay(call, sender, limit_s, lambda error: encode(to_wire(error, node=self._node)), address_of)
+            return await relay(call, sender, limit_s, self._error_body, address_of, forwarded.reads_stream)
+
+    def _error_body(self, error: BaseException) -> Any:
+        return encode(to_wire(error, node=self._node))
 
     def _fail(self, origin: Origin, call_id: int, error: Error) -> None:
-        origin.reply(Envelope(Kind.ERROR, "", call_id, 0, None, encode(to_wire(error, node=self._node))))
+        origin.reply(Envelope(Kind.ERROR, "", call_id, 0, None, self._error_body(error)))
 
 
 def _check_public(target: str) -> None:

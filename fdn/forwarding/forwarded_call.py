@@ -1,7 +1,7 @@
 """The call gateway's record of one call of a client."""
 
 import asyncio
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from fdn.calls.attempts import abandoned_call
 from fdn.calls.switch import SwitchedCall
@@ -75,7 +75,12 @@ class ForwardedCall(SwitchedCall, eq=False):
     @property
     def has_stream(self) -> bool:
         """Whether the client sends a stream, or reads one."""
-        return self.incoming is not None or MetaKey.WINDOW in (self.envelope.meta or ())
+        return self.incoming is not None or self.reads_stream
+
+    @property
+    def reads_stream(self) -> bool:
+        """Whether the client accepts a streamed reply."""
+        return MetaKey.WINDOW in (self.envelope.meta or ())
 
     @property
     def has_retry(self) -> bool:
@@ -85,6 +90,13 @@ class ForwardedCall(SwitchedCall, eq=False):
     def abandon(self, why: str) -> None:
         """See `Attempt.abandon`. The call must be switched."""
         self.gateway.abandon(self, abandoned_call(self, why))
+
+    def cancel_as_late(self) -> bool:
+        """Pass a client's timeout on to the callee. Return False if no callee has the call."""
+        calls: list[Any] = [] if self.sender is None else [*self.sender.sources]
+        for call in calls:
+            call.cancel_as_late()
+        return bool(calls)
 
     def forward_reply(self, body: Body) -> bool:
         return self.gateway.forward_reply(self, body)

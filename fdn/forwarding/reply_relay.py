@@ -18,6 +18,7 @@ async def relay(
     timeout_s: float,
     error_body: Callable[[BaseException], Any],
     address_of: Callable[[str], str] | None = None,
+    is_stream: bool = False,
 ) -> object:
     """Relay a streamed reply through `sender`, or return a single reply for the caller to send.
 
@@ -27,6 +28,7 @@ async def relay(
         timeout_s: The longest wait for each item. The call's deadline also applies.
         error_body: Encodes an error that ends a stream after its first item.
         address_of: If it is given, `sender.meta` gets the address of the instance that serves the call.
+        is_stream: Whether the original caller reads a stream, whose timeout tells of a wait for a slot.
 
     Returns:
         The body of a single reply, or `STREAMED`, also if the call has moved to another node.
@@ -50,7 +52,8 @@ async def relay(
         except TimeoutError as late:
             if isinstance(late, Error):
                 raise
-            raise call.time_out(timeout_s) from None
+            is_first_item = is_stream and not sender.items
+            raise (await call.time_out_first(timeout_s) if is_first_item else call.time_out(timeout_s)) from None
         finally:
             sender.sources.remove(call)
     except Error as error:

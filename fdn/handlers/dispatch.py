@@ -30,7 +30,7 @@ from fdn.handlers.client_instances import INSTANCE, PINNED, NamingOrigin, is_mis
 from fdn.handlers.inline_runs import run_inline, run_observed
 from fdn.handlers.job_runner import JobRunner
 from fdn.handlers.jobs import BegunCast, CallJob, Job, scope_of
-from fdn.handlers.request_stream import WITHDRAWN, deliver_item
+from fdn.handlers.request_stream import LATE, WITHDRAWN, deliver_item
 from fdn.handlers.result_encoder import ResultEncoder
 from fdn.handlers.service_table import ServiceTable, no_longer_served
 from fdn.handlers.services import Method
@@ -75,7 +75,7 @@ class ClientForwarder(Protocol):
 
     def forward_run(self, origin: Origin, run: Envelope) -> int: ...
 
-    def cancel(self, origin: Origin, call_id: int) -> None: ...
+    def cancel(self, origin: Origin, call_id: int, *, is_late: bool) -> None: ...
 
     def on_item(self, origin: Origin, envelope: Envelope) -> None: ...
 
@@ -368,11 +368,13 @@ class Dispatcher(ServiceTable):
         """Handle a received CANCEL: the caller has abandoned its call."""
         # a client chooses its own id, which may equal a node's
         if origin.is_client and self.client_forwarder is not None:
-            self.client_forwarder.cancel(origin, envelope.id)
+            self.client_forwarder.cancel(origin, envelope.id, is_late=envelope.body == LATE)
             return
         job = self._calls.get((origin.peer, envelope.id))
         if job is not None:
             job.is_withdrawn |= envelope.body == WITHDRAWN
+            if envelope.body == LATE and not job.cancelled:
+                self._reply_error(origin, envelope.id, self._why_late(job))
             self._cancel(job)
         # If the call has been answered already, this cancels the unsent remainder of a large reply.
         origin.withdraw(envelope.id)

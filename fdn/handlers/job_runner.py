@@ -9,7 +9,7 @@ import functools
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
-from fdn.errors import Error, may_have_run
+from fdn.errors import Error, WorkerTimeout, may_have_run
 from fdn.handlers.handler_retries import Retrier
 from fdn.handlers.jobs import STREAMED, BegunCast, CallJob, Job
 from fdn.handlers.request_stream import RequestItems
@@ -28,7 +28,7 @@ from fdn.runner.call_admission import admission_refusal
 from fdn.runner.run_limits import RunLimits
 from fdn.runtime.data.send_options import key_of
 from fdn.scopes.background import TimeSlice
-from fdn.scopes.context import Context, Scope, context_of, set_scope
+from fdn.scopes.context import Context, Scope, context_of, set_scope, watch_cancellation
 from fdn.scopes.process_exits import ends_task
 from fdn.scopes.submissions import Submissions, confirmed
 from fdn.transports.wire.envelope import Envelope
@@ -106,7 +106,10 @@ class JobRunner:
             return coroutine
         name = method.signature.context_name
         context = self.context(job.origin.peer, envelope, scope)
-        keywords: dict[str, Any] = {} if name is None else {name: context}
+        keywords: dict[str, Any] = {}
+        if name is not None:
+            keywords[name] = context
+            watch_cancellation(context, lambda: job.cancelled)
         # `incoming` receives the call's request stream, and `sender` sends its streamed reply. Each is None if there is
         # none.
         if isinstance(job, CallJob):
@@ -170,7 +173,11 @@ class JobRunner:
             return run(limits) if job.series is None else self._run_if_newest(job, job.series, run)
 
         incoming = Incoming(job.envelope.to, arguments, job.is_call, context, handler)
-        return await (_invoke if self._intercept is None else self._intercept)(incoming)
+        try:
+            return await (_invoke if self._intercept is None else self._intercept)(incoming)
+        except BaseException as error:
+            _note_stop(context, error)
+            raise
 
     async def _run_if_newest(self, job: Job, series: Series, run: Callable[[RunLimits], Awaitable[Any]]) -> None:
         """Run a cast with `latest=` on a thread, unless a newer cast has begun to wait for a thread meanwhile."""
@@ -247,6 +254,7 @@ class JobRunner:
         try:
             await confirmed((_invoke if self._intercept is None else self._intercept)(incoming), submissions)
         except BaseException as error:
+            _note_stop(context, error)
             # Before the first item, the error is an ordinary reply. After it, the error travels in the stream's END.
             if not sender.items or job.cancelled or ends_task(error):
                 raise
@@ -260,6 +268,12 @@ class JobRunner:
         await sender.end()
         # This sentinel tells `QueuedJobs.end_job` that the reply has been sent.
         return STREAMED
+
+
+def _note_stop(context: Context, error: BaseException) -> None:
+    """Tell a thread that outlives its run that a time limit or the node's stop has ended the run."""
+    if isinstance(error, asyncio.CancelledError | WorkerTimeout):
+        watch_cancellation(context, lambda: True)
 
 
 async def _awaited(work: Awaitable[Any]) -> Any:

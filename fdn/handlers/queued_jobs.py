@@ -575,6 +575,17 @@ class QueuedJobs:
     def _reply_error(self, origin: Origin, call_id: int, error: BaseException, target: str = "") -> None:
         origin.reply(Envelope(Kind.ERROR, "", call_id, 0, None, self.results.error_body(error, target)))
 
+    def _why_late(self, job: CallJob) -> Error:
+        """Return the reply to a caller that has timed out. It names the limit if the call has waited for a slot."""
+        target, concurrency = job.envelope.to, job.method.service.concurrency
+        if job.scope is not None:
+            return Cancelled(f"{target} was given up by its caller")
+        return DeadlineExceeded(
+            f"{target} timed out while it waited for a slot at node {self._node_name!r} (concurrency={concurrency})",
+            hint="its handler has not run; raise the service's concurrency, add instances, or pass first_timeout=",
+            concurrency=concurrency,
+        )
+
     def _overloaded(self, method: Method) -> Overloaded:
         service = method.service
         return Overloaded(

@@ -14,8 +14,9 @@ from fdn.metrics.error_share import blame_caller
 from fdn.runtime.data.data_plane import Origin
 from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey
 
-__all__ = ("WITHDRAWN", "RequestItems", "deliver_item", "grant_items", "has_request_stream", "receive_items")
+__all__ = ("LATE", "WITHDRAWN", "RequestItems", "deliver_item", "grant_items", "has_request_stream", "receive_items")
 
+LATE: Final = encode("late")  # the body of a CANCEL whose caller has timed out, and wants an ERROR with the reason
 WITHDRAWN: Final = encode("withdrawn")  # the body of a CANCEL whose calling client has lost its session or permission
 _REQUEST_STREAM: Final = int(MetaKey.REQUEST_STREAM)
 _ITEMS_PER_PASS_MAX: Final = 256  # items read without suspending before the reader yields to the loop

@@ -76,6 +76,7 @@ class Route:
         is_actor: Whether the target is an actor's method on every node, so that it never replies with a stream.
         is_pinned: Whether the target has named a node, any of whose instances may take the message.
         is_exact: Whether the target has named one of several possible instances, which alone may take the message.
+        is_well: Whether a call with `wait=` may take this route, because its instances are healthy.
         marks_calls: Whether a call must name its instance, with `mark`.
         marks_casts: Whether a cast must do so too.
         fallback: The route to farther clusters, for a message that can dial none of `nodes`; or None.
@@ -92,6 +93,7 @@ class Route:
         "is_actor",
         "is_exact",
         "is_pinned",
+        "is_well",
         "marks_calls",
         "marks_casts",
         "next",
@@ -120,7 +122,7 @@ class Route:
             self.next = lambda: hosts[next_instance()]
         self.only = self.nodes[0] if len({*self.nodes, *hosts.values()}) == 1 else ""
         self.watch = None if balance is None else balance.watch
-        self.is_actor = self.is_pinned = self.is_exact = False
+        self.is_actor = self.is_pinned = self.is_exact = self.is_well = False
         self.marks_calls = len(hosts) > 1
         self.marks_casts = self.marks_calls and balance is not None and balance.is_selective
         self.fallback: Route | None = None

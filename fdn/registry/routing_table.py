@@ -313,6 +313,7 @@ class RegistryDirectory:
         # Start the round robin at another position after each change, so that the first instance is not favoured.
         first = self._changes % len(instances)
         route = Route(target, [it.id for it in instances], first, self.balance(target, instances), hosts)
+        route.is_well = any(it.is_well or self.is_last_resort(it) for it in instances)
         route.is_actor = all("actor" in it.capabilities for it in self.index.serving_by_id(target).values())
         return route
 

@@ -73,6 +73,7 @@ __all__ = (
     "unpack_headers",
     "unpack_trace",
     "unpack_tracestate",
+    "watch_cancellation",
     "with_headers",
 )
 
@@ -86,6 +87,7 @@ _CALLER_CHARACTERS_MAX: Final = 100
 # The other keys that `received_scope` reads.
 _BESIDE_TRACE: Final = frozenset({_TRACESTATE, _HEADERS, _EXPIRES_MS, _CALLER})
 HEADERS_BYTES_MAX: Final = 8192  # of names and values together, as UTF-8: they travel with every message
+_IS_CANCELLED: Final = "_is_cancelled"
 _NONE: Final[Mapping[str, str]] = {}
 _force_setattr = msgspec.structs.force_setattr
 _replace = msgspec.structs.replace
@@ -228,7 +230,7 @@ def nested(outer: Scope | None, **changes: Any) -> NestedScope:
     return _replace(outer, **changes)
 
 
-class Context(msgspec.Struct, frozen=True):
+class Context(msgspec.Struct, frozen=True, dict=True):
     """The context of the message that a handler serves. Annotate a parameter with this class to receive it.
 
     Attributes:
@@ -271,6 +273,15 @@ class Context(msgspec.Struct, frozen=True):
         """The name of the node that runs the handler. Alias of `node`."""
         return self.node
 
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether a service's handler should stop, because its caller has gone or its time is up. Thread-safe.
+
+        Nothing interrupts a thread, so a blocking handler or generator polls this value. It stays False outside
+        services; a task has `TaskContext.is_cancelled`.
+        """
+        return bool(vars(self).get(_IS_CANCELLED, bool)())
+
     def remaining_s(self) -> float:
         """Seconds left before the deadline; negative when it has passed, `math.inf` without one. Thread-safe.
 
@@ -309,6 +320,11 @@ def context_of(
         sequence,
         key,
     )
+
+
+def watch_cancellation(context: Context, is_cancelled: Callable[[], object]) -> None:
+    """Give `Context.is_cancelled` its source. The source is no field, so the context can still be encoded."""
+    vars(context)[_IS_CANCELLED] = is_cancelled
 
 
 def deadline(seconds: Duration) -> Block[None]:

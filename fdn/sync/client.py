@@ -150,6 +150,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
         timeout: Duration | None = None,
         headers: Mapping[str, str] | None = None,
         retry: Retry | int | None = None,
+        wait: bool | Duration = False,
         channel: str = "data",
         key: str | bytes | None = None,
         priority: int | None = None,
@@ -174,10 +175,13 @@ class Client(BlockingDriver, BlockingClientVerbs):
                 (direct := self._direct)
                 and items is None
                 and key is None
-                and not (retry or priority or match or policy or wants_instance)
+                and not (retry or priority or match or policy or wants_instance or wait is not False)
             ):
                 result = run_at_once(lambda: direct.call(target, payload, timeout, headers, send_options))
                 return decode(result)
+        if wait is not False:
+            arguments = target, payload, items, timeout, headers, retry, wait, channel, send_options
+            return decode(run_at_once(functools.partial(self._call_waiting, *arguments)))
         if items is None:
             result = self._run_steps(
                 self._operations.call_encoded(
@@ -192,11 +196,13 @@ class Client(BlockingDriver, BlockingClientVerbs):
             )
             return decode(result)
         opening = self._open_streaming_call(target, payload, timeout, headers, retry, channel, send_options)
+        return decode(self._call_with_items(opening, items))
+
+    def _call_with_items(self, opening: Steps[Pending], items: Iterable[Any]) -> Body:
         pending = self._run_steps(opening)
         try:
             run_at_once(lambda: send_items(self, pending, items))
-            result = self._run_steps(self._operations.wait_for_reply(pending))
-            return decode(result)
+            return self._run_steps(self._operations.wait_for_reply(pending))
         finally:
             self._forget(pending)
 

@@ -5,10 +5,9 @@ from typing import TYPE_CHECKING, Any
 
 from fdn.client import streams
 from fdn.client.bodies import Body, Decode, plain
-from fdn.client.client_operations import Steps
 from fdn.client.decoded import Decoded
 from fdn.client.inbox import ClientEvent, Inbox
-from fdn.client.pending import Pending
+from fdn.client.stream_start import StreamStart
 from fdn.receiving.on_threads import OnThreads, run_at_once
 from fdn.sync.readers import BlockingStream
 from fdn.values.durations import Duration
@@ -73,14 +72,14 @@ class ClientStream(BlockingStream[Decoded]):
     def __init__(
         self,
         client: "Client",
-        opening: Steps[Pending],
+        start: StreamStart,
         items: Iterable[Any] | None,
         timeout: Duration | None,
         decode: Callable[[Body], Decoded] = plain,
         target: str = "",
     ) -> None:
         self.target = target
-        stream = streams.ClientStream(client, opening, items, timeout, decode, target)
+        stream = streams.ClientStream(client, start, items, timeout, decode, target)
         super().__init__(stream, run_at_once, run_at_once)
 
     def __repr__(self) -> str:

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 else:
     Duration = float | str  # a program that passes no timedelta does not import datetime
 
-__all__ = ("NO_LIMIT_S", "TTL_S_MAX", "Duration", "read_seconds", "refuse_months", "to_seconds")
+__all__ = ("NO_LIMIT_S", "TTL_S_MAX", "Duration", "positive_seconds", "read_seconds", "refuse_months", "to_seconds")
 
 NO_LIMIT_S: Final = 365 * 86_400.0  # stands for `math.inf`: in milliseconds it fits the wire, and no timer overflows
 TTL_S_MAX: Final = 86_400.0  # the longest session that consensus grants
@@ -36,6 +36,17 @@ def read_seconds(value: Any) -> float:
         seconds = math.nan
     if math.isnan(seconds):
         raise ValueError('expected seconds as a number, or a duration such as "250ms", "5s" or "1m30s"')
+    return seconds
+
+
+def positive_seconds(name: str, value: Duration) -> float:
+    """Convert a time limit to seconds.
+
+    Raises:
+        BadRequest: `value` is not a duration above 0.
+    """
+    if (seconds := to_seconds(name, value, required=True)) <= 0:
+        raise BadRequest(f"{name}={value!r}", hint="expected a number of seconds above 0; math.inf sets no limit")
     return seconds
 
 

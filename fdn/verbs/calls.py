@@ -12,8 +12,8 @@ are bound to the shortest code path:
 - Otherwise they go straight to `_caller`, with an observer's wrapper around casts. If the settings have policies,
   `_call` goes to the resilient caller.
 
-Streams, acknowledged casts, and calls with `headers`, `policy` or `items` bypass these attributes. Each of those paths
-must itself call `_check_running` and apply the interceptors.
+Streams, acknowledged casts, and calls with `headers`, `policy`, `wait` or `items` bypass these attributes. Each of
+those paths must itself call `_check_running` and apply the interceptors.
 """
 
 import functools
@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, overload
 import msgspec
 
 from fdn.assembly.builder import Assembly
+from fdn.calls.readiness import require_healthy
 from fdn.calls.reply_stream import Stream
 from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import Items, OpenCall
@@ -39,12 +40,14 @@ from fdn.scopes.scope_blocks import ScopeBlock
 from fdn.settings.policy import Policy, with_balance
 from fdn.values.argument_notes import payload_of
 from fdn.values.arrays import plain_integer
-from fdn.values.durations import Duration, to_seconds
+from fdn.values.durations import Duration, positive_seconds, to_seconds
 from fdn.values.replies import Reply, value_type_of
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
+
+    from fdn.client.call_attempts import CallAttempts
 
 __all__ = ("NodeCallMethods",)
 
@@ -150,6 +153,7 @@ class NodeCallMethods(Assembly):
         returns: "TypeForm[T]" = UNTYPED,
         timeout: Duration | None = None,
         retry: Retry | int | None = None,
+        wait: bool | Duration = False,
         items: Items | None = None,
         key: Key | None = None,
         priority: int | None = None,
@@ -169,6 +173,8 @@ class NodeCallMethods(Assembly):
                 wins.
             retry: Retries on other instances after transient errors. The handler may then run more than once. The value
                 replaces a policy's `retries`, within the policy's budget.
+            wait: Wait while no healthy instance serves `target`. True waits within `timeout`. A duration waits that
+                long before `timeout` begins. An earlier `fdn.deadline` wins. Waiting uses up no retry.
             items: A request stream: an iterable or async iterable, read as fast as the handler reads. A generator is
                 closed at the end. A blocking iterable blocks the loop. An exception from `items` fails the call and
                 cancels the handler. A call with `items` is never retried.
@@ -183,7 +189,7 @@ class NodeCallMethods(Assembly):
         Raises:
             DeadlineExceeded: No reply came in time. The handler is cancelled.
             RemoteError: The handler raised. A note holds the remote traceback.
-            NotFound: No node offers `target`.
+            NotFound: No node offers `target`, or `wait` has ended without a healthy instance.
             Unreachable: No instance is reachable, or the chosen node was lost.
             Overloaded: A queue on the sender or receiver is full.
             BadRequest: An argument, the payload or the result is invalid.
@@ -212,15 +218,15 @@ class NodeCallMethods(Assembly):
                 raise BadRequest(
                     f"the call of {target} has retry= and items=", hint="omit retry=: items cannot be sent twice"
                 )
-            arguments = target, payload, decoder, timeout, items, options, policy
+            arguments = target, payload, decoder, timeout, items, options, policy, wait
             send = self._call_with_items
             called = with_headers(headers, send, *arguments) if headers else send(*arguments)
         elif headers:
             called = with_headers(
-                headers, self._call_intercepted, target, payload, timeout, decoder, tries, options, policy
+                headers, self._call_intercepted, target, payload, timeout, decoder, tries, options, policy, wait
             )
-        elif policy is not None:
-            called = self._call_intercepted(target, payload, timeout, decoder, tries, options, policy)
+        elif policy is not None or wait is not False:
+            called = self._call_intercepted(target, payload, timeout, decoder, tries, options, policy, wait)
         else:
             call = self._call
             called = call(target, payload, timeout, decoder, tries, options)  # not awaited, which saves one coroutine
@@ -283,6 +289,9 @@ class NodeCallMethods(Assembly):
         items: Items | None = None,
         returns: "TypeForm[T] | None" = None,
         timeout: Duration | None = None,
+        first_timeout: Duration | None = None,
+        retry: Retry | int | None = None,
+        wait: bool | Duration = False,
         key: Key | None = None,
         priority: int | None = None,
         when_full: WhenFull | None = None,
@@ -306,25 +315,35 @@ class NodeCallMethods(Assembly):
             returns: The type of each item. None yields plain values.
             timeout: The longest wait for each item. None uses `calls.timeout_s`. Use `fdn.deadline` to limit the whole
                 stream.
+            first_timeout: The longest wait for the first item, over all attempts. It includes the wait for one of the
+                service's `concurrency` slots. None uses `timeout`.
+            retry: Retries after transient errors, until the first item has arrived. The handler may then begin more
+                than once. A stream with `items` refuses the option.
+            wait: Wait while no healthy instance serves `target`. True waits within `first_timeout`. A duration waits
+                that long before `first_timeout` begins. A read then raises `NotFound`.
             key: A partition key. Messages with one key reach one instance in order, while the set of instances is
                 stable.
             priority: -4 to 4. Higher priorities leave the send queue first, without starving lower priorities.
             when_full: `wait` or `refuse` when the send queue is full. None uses `data.when_full`.
             match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
-            policy: As for `call`. The stream counts as one call while it is open, and is never retried or hedged.
+            policy: As for `call`. The stream counts as one call while it is open, and the policy never repeats it.
             headers: Baggage for the handler and for every message that the handler sends.
         """
         timeout = check_timeout(timeout)
         self._check_running()
         decoder = PLAIN if returns is None else decoder_for(returns)  # type: ignore[arg-type]
         timeout_s = self.settings.calls.timeout_s if timeout is None else timeout
+        first_s = timeout_s if first_timeout is None else positive_seconds("first_timeout", first_timeout)
+        attempts = None
+        if wait is not False or retry is not None:
+            attempts = self._attempts_of(target, wait, retry, first_s, items)
         options = self._no_options
         if key is not None or priority is not None or when_full is not None or match is not None:
             options = send_options(key, priority, None, when_full, self.settings.data.when_full, match)
         # the `Stream` adds each instance on which it gives up, and the next opening avoids those
         tried: list[str] = []
         opener = functools.partial(
-            self._open_call, target, payload_of(target, payload), items, timeout_s, options, policy, tried
+            self._open_call, target, payload_of(target, payload), items, first_s, options, policy, attempts, tried
         )
         if headers:
             opener = functools.partial(with_headers, headers, opener)
@@ -334,7 +353,18 @@ class NodeCallMethods(Assembly):
         def has_other(error: Error) -> bool:
             return self._caller.after_refusal(error, target, "", (options or NO_OPTIONS).avoiding(*tried)) is not None
 
-        return Stream(target, opener, decoder, timeout_s, self._loop, tried, has_other, self._caller.address_of)
+        return Stream(
+            target,
+            opener,
+            decoder,
+            timeout_s=timeout_s,
+            first_timeout_s=first_s,
+            attempts=attempts,
+            loop=self._loop,
+            tried=tried,
+            has_other=has_other,
+            address_of=self._caller.address_of,
+        )
 
     def proxy(
         self,
@@ -496,16 +526,57 @@ class NodeCallMethods(Assembly):
         tries: Retry | None,
         options: SendOptions | None,
         policy: Policy | None = None,
+        wait: bool | Duration = False,
     ) -> Any:
-        """Send a call through the interceptors, under `policy` if it is given."""
+        """Send a call through the interceptors, under `policy` if it is given. They enclose its whole `wait`."""
         self._check_running()
         call: Callable[..., Awaitable[Any]] = self._inner_call
         if policy is not None:
             call = functools.partial(self._resilient.get().call, policy=policy)
-        return await compose_send(
-            self._interceptors,
-            lambda out: call(out.target, out.payload, out.timeout_s, decoder, tries, out.options),
-        )(Outgoing(target, payload, is_call=True, timeout_s=timeout, options=options))
+
+        def send(out: Outgoing) -> Awaitable[Any]:
+            if wait is False:
+                return call(out.target, out.payload, out.timeout_s, decoder, tries, out.options)
+            attempts = self._attempts_of(out.target, wait, tries, out.timeout_s or self.settings.calls.timeout_s, None)
+            once = tries and _retry_of(0)  # `attempts` makes the retries
+            return self._repeat(
+                attempts,
+                out.target,
+                out.options,
+                lambda: call(out.target, out.payload, attempts.left_s(), decoder, once, out.options),
+            )
+
+        outgoing = Outgoing(target, payload, is_call=True, timeout_s=timeout, options=options)
+        return await compose_send(self._interceptors, send)(outgoing)
+
+    def _attempts_of(
+        self, target: str, wait: bool | Duration, retry: Retry | int | None, timeout_s: float, items: Items | None
+    ) -> "CallAttempts":
+        from fdn.client.call_attempts import CallAttempts
+
+        return CallAttempts(
+            target,
+            wait=wait,
+            retry=retry,
+            timeout_s=timeout_s,
+            has_items=items is not None,
+            clock=self._loop.time,
+            sleep=self._caller.sleep,
+            rand=self._caller.rng.random,
+        )
+
+    async def _repeat(
+        self, attempts: "CallAttempts", target: str, options: SendOptions | None, send: Callable[[], Awaitable[T]]
+    ) -> T:
+        """Repeat `send` as `attempts` allows."""
+
+        def attempt() -> Awaitable[T]:
+            self._check_running()
+            if attempts.waits:
+                require_healthy(self._caller, target, options)
+            return send()
+
+        return await attempts.run(attempt)
 
     async def _open_call(
         self,
@@ -515,18 +586,24 @@ class NodeCallMethods(Assembly):
         timeout_s: float,
         options: SendOptions | None,
         policy: Policy | None,
+        attempts: "CallAttempts | None",
         tried: Sequence[str] = (),
     ) -> OpenCall:
         """Open a streaming call through the interceptors. Close each opened call that they do not return."""
         self._check_running()
 
-        def open_one(target: str, payload: Any, options: SendOptions | None) -> Awaitable[OpenCall]:
+        def open_once(target: str, payload: Any, options: SendOptions | None) -> Awaitable[OpenCall]:
+            left_s = timeout_s if attempts is None else attempts.left_s()
             send = functools.partial(
-                self._streams.open, target, payload, items, timeout_s, tried, options, fails_over=True
+                self._streams.open, target, payload, items, left_s, tried, options, fails_over=True
             )
             if policy is None and not self.settings.services:
                 return send()
             return self._resilient.get().open(target, send, options, policy)
+
+        def open_one(target: str, payload: Any, options: SendOptions | None) -> Awaitable[OpenCall]:
+            send = functools.partial(open_once, target, payload, options)
+            return send() if attempts is None else self._repeat(attempts, target, options, send)
 
         if not self._interceptors:
             return await open_one(target, payload, options)
@@ -556,16 +633,18 @@ class NodeCallMethods(Assembly):
         items: Items,
         options: SendOptions | None,
         policy: Policy | None,
+        wait: bool | Duration,
     ) -> Any:
         """Make a call with a request stream, and return its single reply."""
         timeout_s = self.settings.calls.timeout_s if timeout is None else timeout
         outer = nested(scope_var.get())
-        ends_at = self._loop.time() + timeout_s
+        attempts = None if wait is False else self._attempts_of(target, wait, None, timeout_s, items)
+        ends_at = self._loop.time() + timeout_s + (0.0 if attempts is None else attempts.wait_s)
         # Unlike `fdn.deadline`, a timeout gives no expiry to the casts and events of the handler and of `items`.
         with ScopeBlock(scope_var, outer, nested(outer, until=min(ends_at, outer.until or ends_at))):
-            call = await self._open_call(target, payload, items, timeout_s, options, policy)
+            call = await self._open_call(target, payload, items, timeout_s, options, policy, attempts)
             try:
-                body = await call.single_reply(timeout_s)
+                body = await call.single_reply(timeout_s if attempts is None else attempts.left_s())
                 if options is not None and options.on_reply is not None:
                     options.on_reply(self._caller.address_of(call.instance))
                 return decode(body, decoder)

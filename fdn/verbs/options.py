@@ -4,7 +4,7 @@ from typing import Any, Literal, TypeVar
 
 from fdn.errors import BadRequest
 from fdn.runtime.data.send_options import Key, SendOptions
-from fdn.values.durations import NO_LIMIT_S, Duration, to_seconds
+from fdn.values.durations import NO_LIMIT_S, Duration, positive_seconds
 
 # The type that `returns=` or `payload=` names. It defaults to `Any`, so one signature needs no overloads.
 T = TypeVar("T", default=Any)
@@ -43,7 +43,4 @@ def check_timeout(timeout: Duration | None) -> float | None:
     """
     if (type(timeout) is float or type(timeout) is int) and 0 < timeout <= NO_LIMIT_S:
         return timeout
-    seconds = to_seconds("timeout", timeout)
-    if seconds is not None and seconds <= 0:
-        raise BadRequest(f"timeout={timeout!r}", hint="expected a number of seconds above 0; math.inf sets no limit")
-    return seconds
+    return None if timeout is None else positive_seconds("timeout", timeout)

@@ -20,6 +20,9 @@ STAYING: Final = {
     "Harnesses wait for other programs, and measure or cause the failures.": ("bench/", "demo/", "soak/", "testing/"),
     "Calls, casts and events keep their own paths and policies.": (
         "calls/caller:call",
+        "calls/reply_stream:_wait_first",
+        "client/call_attempts:run",
+        "client/streams:_read_first",
         "forwarding/call_gateway:_call",
         "client/client_operations:call_encoded",
         "client/client_operations:connect",

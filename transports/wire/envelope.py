@@ -90,6 +90,7 @@ class MetaKey(enum.IntEnum):
     RETURNABLE = 50
     EVENT_ID = 51
     HEADS = 52
+    WAITS = 53
 
 
 class Envelope(msgspec.Struct, array_like=True, gc=False):

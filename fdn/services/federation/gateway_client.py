@@ -19,6 +19,7 @@ from fdn.client.connection import Phase
 from fdn.client.handshake import DELIVERY_REPORTS
 from fdn.client.pending import Pending
 from fdn.client.signals import Wait
+from fdn.client.stream_start import StreamStart
 from fdn.client.streams import ClientStream
 from fdn.client.typed import node_body
 from fdn.errors import DeadlineExceeded, Error, Unreachable
@@ -108,7 +109,7 @@ class FederationClient(Client):
             send_options=meta,
             total_timeout_s=left_s,
         )
-        return ClientStream(self, opening, items, left_s, node_body)
+        return ClientStream(self, StreamStart(lambda: opening, left_s), items, left_s, node_body)
 
     async def forward_cast(self, target: str, payload: Any, meta: Mapping[int, Any]) -> None:
         """Forward a cast."""

@@ -9,7 +9,7 @@ def test_numbers_match_the_specification():
     )
     assert [kind.name for kind in Kind] == [*names.split(), "CORE", "RELAY", "SENT", "RUN", "HANDLED"]
     assert [int(kind) for kind in Kind] == list(range(1, 23))
-    assert [int(key) for key in MetaKey] == [*range(1, 38), 40, 41, 42, 44, *range(47, 53)]
+    assert [int(key) for key in MetaKey] == [*range(1, 38), 40, 41, 42, 44, *range(47, 54)]
 
 
 def test_an_envelope_is_an_array_of_six():

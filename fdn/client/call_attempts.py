@@ -1,0 +1,140 @@
+"""Repeats a call with `wait=`, or the start of a stream with `wait=` or `retry=`, on nodes and on clients.
+
+The caller alone holds the state of a wait, so the wait survives a client's change of node. While the service is absent,
+`fdn.calls.readiness` refuses each attempt before any policy or meter sees it.
+"""
+
+import math
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from fdn.client.call_retries import CallRetries, retries_in
+from fdn.client.scopes import remaining_s
+from fdn.errors import BadRequest, Cancelled, Error, NotFound, Unreachable, retry_needs_s
+from fdn.values.backoff import Backoff
+from fdn.values.durations import Duration, to_seconds
+
+__all__ = ("CallAttempts",)
+
+_POLL: Final = Backoff(0.02, 0.2, jitter=0.5)
+# A wait ends this early, so that its last attempt has time: a share of the time limit, up to a maximum.
+_LAST_ATTEMPT_SHARE: Final = 0.1
+_LAST_ATTEMPT_S_MAX: Final = 0.25
+_LEFT_S_MIN: Final = 0.001
+
+
+class CallAttempts:
+    """The time limits and the retries of one call, or of one stream until its first item.
+
+    Args:
+        wait: The caller's `wait=`. True waits within `timeout_s`, and a duration waits before it.
+        retry: The caller's `retry=`.
+        timeout_s: The time limit for all attempts together.
+        has_items: Whether the call has a request stream, which cannot be read twice.
+        sleep: Sleeps for some seconds. On a blocking client, it never suspends.
+
+    Attributes:
+        waits: Whether an attempt needs a healthy instance.
+        wait_s: The longest wait before `timeout_s` begins.
+        retries: The retries that are left.
+
+    Raises:
+        BadRequest: `wait` is invalid, or a call with a request stream has retries.
+    """
+
+    def __init__(
+        self,
+        target: str,
+        *,
+        wait: bool | Duration,
+        retry: Any,
+        timeout_s: float,
+        has_items: bool,
+        clock: Callable[[], float],
+        sleep: Callable[[float], Awaitable[None]],
+        rand: Callable[[], float],
+    ) -> None:
+        self.wait_s = 0.0 if isinstance(wait, bool) else to_seconds("wait", wait, required=True)
+        if self.wait_s < 0:
+            raise BadRequest(f"wait={wait!r}", hint="expected True, or seconds not below 0")
+        if has_items and retries_in(retry):
+            raise BadRequest(
+                f"the call of {target} has retry= and items=", hint="omit retry=: items cannot be sent twice"
+            )
+        self.waits = wait is True or self.wait_s > 0
+        self.retries = CallRetries(retry, rand)
+        self._target = target
+        self._timeout_s = timeout_s
+        self._has_items = has_items
+        self._clock = clock
+        self._sleep = sleep
+        self._rand = rand
+        self._began_at = self._ends_at = self._deadline_at = math.inf
+        self._polls = 0
+        self._is_abandoned = False
+
+    def begin(self) -> None:
+        """Start the time limits. The deadline of the running code applies from here on."""
+        if (left_s := remaining_s(self._target)) is not None:
+            self._deadline_at = min(self._deadline_at, self._clock() + left_s)
+        self._began_at = self._clock()
+        self._ends_at = self._began_at + self._timeout_s
+
+    def left_s(self) -> float:
+        """Return the time limit of the current attempt."""
+        return max(min(self._ends_at, self._deadline_at) - self._clock(), _LEFT_S_MIN)
+
+    def abandon(self) -> None:
+        """Allow no further attempt."""
+        self._is_abandoned = True
+
+    async def run[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Repeat `attempt` until it succeeds. The first run also starts the time limits."""
+        if self._began_at == math.inf:
+            self.begin()
+        while True:
+            try:
+                return await attempt()
+            except Error as error:
+                await self.pause_after(error)
+
+    async def pause_after(self, error: Error) -> None:
+        """Return when the next attempt may begin, or raise the error with which the call ends."""
+        if self._is_abandoned:
+            raise error
+        is_absent = self.waits and self._is_absence(error)
+        await self._sleep(self._poll_s(error) if is_absent else self._backoff_s(error))
+        if self._is_abandoned:
+            raise Cancelled(f"the stream of {self._target} was closed before its first item", hint="begin it again")
+        if is_absent and self.wait_s:
+            self._ends_at = self._clock() + self._timeout_s
+
+    def _is_absence(self, error: Error) -> bool:
+        """Return whether an attempt has reached no handler. A handler's own error is neither of the two kinds."""
+        unoffered = error.facts.get("unoffered")
+        if unoffered == self._target or (unoffered and not error.node):
+            return True
+        return isinstance(error, NotFound | Unreachable) and error.retryable and not self._has_items
+
+    def _poll_s(self, absence: Error) -> float:
+        now = self._clock()
+        limit_at = min(self._began_at + self.wait_s + self._timeout_s, self._deadline_at)
+        until = limit_at - min(_LAST_ATTEMPT_SHARE * (limit_at - self._began_at), _LAST_ATTEMPT_S_MAX)
+        if self.wait_s:
+            until = min(until, self._began_at + self.wait_s)
+        if now < until:
+            self._polls += 1
+            return min(_POLL.delay_s(self._polls, self._rand()), max(until - now, _LEFT_S_MIN))
+        waited_s = now - self._began_at
+        error = NotFound(
+            f"waited {waited_s:.3g} s for {self._target}: {absence.message}", hint=absence.hint, waited_s=waited_s
+        )
+        if self.retries.may_have_run:
+            error.facts["maybe_carried_out"] = True
+        raise error from absence
+
+    def _backoff_s(self, error: Error) -> float:
+        backoff_s = None if self._has_items else self.retries.backoff_after(error)
+        if backoff_s is None or backoff_s + retry_needs_s(error) + _LEFT_S_MIN >= self.left_s():
+            raise error
+        return backoff_s
