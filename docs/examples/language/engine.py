@@ -4,7 +4,7 @@ import asyncio
 import os
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import AsyncIterator
 
 import torch
 import transformers
@@ -15,7 +15,7 @@ import fdn
 NAME = sys.argv[1]
 MODEL = os.environ.get("MODEL", "HuggingFaceTB/SmolLM2-135M-Instruct")  # a name on Hugging Face, or a folder
 
-torch.set_num_threads(1)  # each answer has a thread of its own
+torch.set_num_threads(1)  # each answer computes on a thread of its own
 transformers.logging.disable_progress_bar()
 tokenizer = transformers.AutoTokenizer.from_pretrained(MODEL)
 model = transformers.AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32).requires_grad_(False)
@@ -26,22 +26,22 @@ def text_of(ids: list[int]) -> str:
     return tokenizer.decode(ids).rstrip("\ufffd")  # a character may span several tokens
 
 
-@app.service("answer", threads=4, concurrency=4)
-def answer(question: Question) -> Iterator[Token]:
+@app.service("answer", concurrency=4)
+async def answer(question: Question) -> AsyncIterator[Token]:
     chat = [{"role": "user", "content": question.text}]
     ids = question.begun
     unread = tokenizer.apply_chat_template(chat, add_generation_prompt=True)["input_ids"] + ids
     cache = None
     try:
         while len(ids) < question.tokens_max:
-            output = model(torch.tensor([unread]), past_key_values=cache, logits_to_keep=1)
+            output = await asyncio.to_thread(model, torch.tensor([unread]), past_key_values=cache, logits_to_keep=1)
             cache = output.past_key_values
             unread = [int(output.logits[0, -1].argmax())]
             if unread == [tokenizer.eos_token_id]:
                 break
             yield Token(unread[0], text_of(ids + unread)[len(text_of(ids)) :], NAME)
             ids += unread
-    except GeneratorExit:
+    except asyncio.CancelledError, GeneratorExit:
         print(f"cancels an answer after {len(ids)} tokens")
         raise
 
