@@ -161,11 +161,17 @@ class Interceptor:
     """
 
     async def on_send(self, outgoing: Outgoing, proceed: Send) -> Any:
-        """Wrap a send. Return a call's result, None for a cast, or an event's number of receivers."""
+        """Wrap a send. Return a call's result, None for a cast, or an event's number of receivers.
+
+        For a stream, `proceed` returns the open call.
+        """
         return await proceed(outgoing)
 
     async def on_dispatch(self, incoming: Incoming, proceed: Dispatch) -> Any:
-        """Wrap a handler on the serving node, in the handler's task and context."""
+        """Wrap a handler on the serving node, in the handler's task and context.
+
+        `proceed` returns the handler's result, or None for a stream.
+        """
         return await proceed(incoming)
 
     def on_run(self, run: FunctionRun) -> Iterator[None]:

@@ -2,6 +2,7 @@
 
 The *calling end* listens for connections. The *serving end* offers a service, and dials its program for each
 connection. A *leg* is the streaming call that carries a connection at present. A connection outlives its legs.
+A revoked permission resets the open connections. If a bridge dies, what the programs send until the reset is lost.
 
 - `tunnel_end` is the base of all ends, and `program_socket` owns one connection of a program.
 - `calling_end` and `serving_end` open and resume connections, with the items of `messages`.

@@ -3,6 +3,7 @@
 A sender keeps at most `_WINDOW_BYTES`. That also bounds the receiver's buffer, so the receiver always reads its leg.
 The window of a stopping sender is larger, so that the remote bridge takes over its program's backlog.
 A stalled program therefore delays neither the acknowledgements of the other direction nor the heartbeats.
+A vanished machine resets its connection after about 20 s, or after minutes behind a backlog that it had left unread.
 """
 
 import asyncio

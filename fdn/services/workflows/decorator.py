@@ -31,8 +31,8 @@ def workflow(self: AppContents, function: Any = None, /, **options: Any) -> Any:
     Args:
         function: The function, when the decorator has no parentheses.
         **options: The options of `task` with these names. A waiting workflow frees its slot, and keeps its share of
-            `concurrency`. `timeout` limits the whole workflow, from its first run: past it, the workflow runs its
-            undos, and fails with `DeadlineExceeded`.
+            `concurrency`, with or without `per`. `timeout` limits the whole workflow, from its first run: past it, the
+            workflow runs its undos, and fails with `DeadlineExceeded`.
 
     Raises:
         ConfigError: An option is invalid, or the app declares the name twice.
