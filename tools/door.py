@@ -107,22 +107,16 @@ def sim(root: Path, arguments: Sequence[str]) -> int:
 
 
 def soak(root: Path, arguments: Sequence[str]) -> int:
-    """Run the named soak, by default `nodes`, or the long tests."""
+    """Run the named soak, or the long tests."""
     if arguments[:1] == ["tests"]:
         return checks.long_tests(root, arguments[1:])
+    parser = argparse.ArgumentParser("python3 -m tools soak", description="Each soak has its own --help.")
+    parser.add_argument("name", choices=[*SOAKS, "tests"])
+    name = parser.parse_args(arguments[:1]).name
     from fdn.cli.bench_options import note_ignored_settings  # here, because fdn is only in .venv
 
     note_ignored_settings()
-    name, *rest = arguments if arguments and arguments[0] in SOAKS else ("nodes", *arguments)
-    return int(importlib.import_module(f"tools.soaks.{SOAKS[name]}").run(rest))
-
-
-def evaluate(root: Path, arguments: Sequence[str]) -> int:
-    """Replay recorded series through a node's detectors, forecasts or early warnings."""
-    del root
-    from tools.benches import evaluation  # here, because it imports fdn, which is only in .venv
-
-    return evaluation.run(arguments)
+    return int(importlib.import_module(f"tools.soaks.{SOAKS[name]}").run(arguments[1:]))
 
 
 def fuzz(root: Path, arguments: Sequence[str]) -> int:
@@ -139,7 +133,7 @@ _TEST_OPTIONS: Final = """
   --all                   the whole suite, with other languages, outside servers and the manual's snippets
   --rest                  the tests outside the core
   --quick                 the checks, the short unit tests, and the tests of the folders that differ from main
-  --long                  the whole suite, the studies and the whole benchmarks
+  --long                  the whole suite, further seeds and the whole benchmarks
   --coverage              report the lines that ran, by package, subprocesses included
   -n0                     run the tests in one process, as for --pdb
   --python PROGRAM        run the tests with another interpreter, in its own environment inside .venv
@@ -175,7 +169,6 @@ VERBS: Final = {
         _DEV,
         soak,
     ),
-    "eval": Verb("recorded series through the detectors, forecasts or early warnings; --help", _RUN, evaluate),
     "fuzz": Verb("a hostile peer with real sockets against real nodes: crashes, memory, latency; --help", _RUN, fuzz),
     "docs": Verb("run every snippet and check every link; arguments go to pytest; --help", _DEV, docs, _DOCS_OPTIONS),
     "release": Verb(

@@ -8,11 +8,10 @@ import contextlib
 import secrets
 import shutil
 import socket
-import struct
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -37,11 +36,8 @@ def skip_reason() -> str:
 
 
 @contextlib.contextmanager
-def pair(through: Callable[[str, int], int] | None = None) -> Iterator[tuple[BenchProcess, BenchProcess]]:
+def pair() -> Iterator[tuple[BenchProcess, BenchProcess]]:
     """Start a receiver and a sender that is connected to it. Yield both, and stop them on exit.
-
-    Args:
-        through: Inserts a proxy. Given the receiver's name and port, it returns the port that the sender dials.
 
     Raises:
         Error: Erlang is not installed, or does not start.
@@ -53,12 +49,6 @@ def pair(through: Callable[[str, int], int] | None = None) -> Iterator[tuple[Ben
         port = stack.enter_context(_name_server())
         receiver = stack.enter_context(BenchProcess("receiver", _program(port, cookie)))
         peer = receiver.ready["node"]
-        if through is not None:
-            # The sender looks the receiver up in epmd, so it gets a second epmd that lists the proxy's port.
-            name = peer.partition("@")[0]
-            proxy_port = through(name, _look_up_port(port, name))
-            port = stack.enter_context(_name_server())
-            stack.enter_context(_register(port, name, proxy_port))
         sender = BenchProcess("sender", _program(port, cookie), peer=peer, python=sys.executable)
         yield receiver, stack.enter_context(sender)
 
@@ -72,30 +62,6 @@ def _program(port: int, cookie: str) -> tuple[str, ...]:
         "escript",
         str(SCRIPT),
     )
-
-
-def _look_up_port(epmd: int, name: str) -> int:
-    """Return the port under which a node is registered (PORT_PLEASE2_REQ of the Erlang distribution protocol)."""
-    with socket.create_connection((_HOST, epmd), _START_TIMEOUT_S) as connection:
-        connection.sendall(struct.pack("!HB", 1 + len(name), 122) + name.encode())
-        reply = connection.recv(4)
-    if len(reply) < 4 or reply[1]:
-        raise Error(f"epmd does not know {name}")
-    port: int = struct.unpack("!H", reply[2:])[0]
-    return port
-
-
-@contextlib.contextmanager
-def _register(epmd: int, name: str, port: int) -> Iterator[None]:
-    """Register `port` under a node's name (ALIVE2_REQ) until the block exits."""
-    # A visible node ("M"), TCP over IPv4, distribution versions 6 to 5.
-    request = struct.pack("!BHBBHHH", 120, port, ord("M"), 0, 6, 5, len(name)) + name.encode() + b"\0\0"
-    with socket.create_connection((_HOST, epmd), _START_TIMEOUT_S) as connection:
-        connection.sendall(struct.pack("!H", len(request)) + request)
-        reply = connection.recv(8)
-        if len(reply) < 2 or reply[1]:
-            raise Error(f"epmd does not register {name}")
-        yield
 
 
 @contextlib.contextmanager

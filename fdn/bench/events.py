@@ -1,7 +1,7 @@
 """The event benchmark: one publisher, and few or many subscribers that read by iterator or by handler.
 
 All cases take turns within one run. An `EventContestant` has one publishing process and several subscribing processes,
-over which a round's subscribers are spread evenly. `tools/benches/peers` runs the same rounds with other libraries.
+over which a round's subscribers are spread evenly.
 """
 
 import contextlib

@@ -1,10 +1,10 @@
-"""`python3 -m tools sim`: what it prints, and that a failure comes with the command that replays it."""
+"""`python3 -m tools sim`: a failure comes with the command that replays it."""
 
 import json
 
 import pytest
 
-from tools.sim import Crash, Scenario, Study, Violation
+from tools.sim import Crash, Scenario, Violation
 from tools.sim import command as sim
 
 
@@ -26,14 +26,6 @@ def scenarios(monkeypatch):
     monkeypatch.setattr(sim, "SCENARIOS", {"odd": Scenario(name="odd", summary="?", nodes=4, plan=plan, play=story)})
 
 
-def test_seeds_that_go_well_are_a_table(capsys):
-    assert sim.play(["odd", "--seed", "3", "--seeds", "2"]) == 0
-    said = capsys.readouterr()
-    assert "odd, 4 nodes: 2 seeds, 0 failed" in said.out
-    assert "seconds" in said.out
-    assert said.err == ""
-
-
 def test_a_failure_is_reported_with_its_replay_and_ends_the_run(capsys):
     assert sim.play(["odd", "--json"]) == 1
     said = capsys.readouterr()
@@ -50,22 +42,6 @@ def test_the_replay_fails_alike_and_without_its_fault_it_goes_well(capsys):
     assert sim.play(["odd", "--seed", "2", "--faults", "1"]) == 1
     assert sim.play(["odd", "--seed", "2", "--faults", "none"]) == 0
     assert "two is odd" in capsys.readouterr().err
-
-
-def test_a_study_is_marked_as_simulated(capsys, monkeypatch):
-    study = Study(
-        name="size", summary="?", nodes=5, messages=2, cycles=3,
-        measure=lambda it: {"figure": it.nodes * it.messages}, table=lambda it: [f"figure {it['figure']}"],
-    )  # fmt: skip
-    monkeypatch.setattr(sim, "STUDIES", {"size": study})
-    assert sim.play(["size", "--nodes", "7"]) == 0
-    assert capsys.readouterr().out == "size, simulated: 7 nodes, seed 0, 3 cycles\nfigure 14\n"
-    assert sim.play(["size", "--seed", "4", "--messages", "1", "--json"]) == 0
-    result = json.loads(capsys.readouterr().out)
-    assert result.pop("cpu_s") >= 0.0
-    assert result == {
-        "study": "size", "simulated": True, "nodes": 5, "seed": 4, "messages": 1, "cycles": 3, "figure": 5,
-    }  # fmt: skip
 
 
 def test_other_seeds_are_played_too_if_wanted(capsys):

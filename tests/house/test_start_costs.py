@@ -1,4 +1,4 @@
-"""A plain member's start stays cheap, measured in counts. `python3 -m tools bench start` measures its time."""
+"""A plain member's start stays cheap, measured in counts."""
 
 import asyncio
 import json

@@ -46,7 +46,6 @@ RUNS = {
         | {"equal_on_three": True, "equal_after_kill": True},
         {"rows_compared": 0, "shares": [6], "shares_after_kill": [3, 2], "wrong_builds": ["wider type"]},
     ),
-    "soaks.consumers": ([ones("handled cpu_us_per_event peak_rss_mib")], {"0.handled": 0}),
     "soaks.cuts": ({"nodes": 6, "rows": [{"recovery_s": 2}]}, {"nodes": 1, "rows": [], "rows.0.recovery_s": 11}),
     "soaks.everything.command": (
         zeros("lost doubled unfinished diverged")
@@ -107,10 +106,6 @@ RUNS = {
         },
         {"whole.count": 8, "degraded.missing": ["n2"], "degraded.error_max": 0.02},
     ),
-    "soaks.nodes": (
-        {"formation_s": 3, "news": {"coverage": 1.0}},
-        {"news.coverage": 0.9, "kill": {"recovery_s": None}, "pause": {"recovery_s": None}},
-    ),
     "soaks.orders": (
         ones("placed redelivered queue_placed queue_sigkill") | zeros("lost queue_lost"),
         {"redelivered": 0, "queue_placed": 0, "lost": 1, "queue_lost": 1},
@@ -135,10 +130,6 @@ RUNS = {
         {"faults": {}, "failed_unbegun": 1, "lost": 1, "two_results": 1, "limits_reached": 1, "limits_exceeded": 1},
     ),
     "soaks.power_cuts": (ones("rounds writes") | {"lost": 0}, {"rounds": 0, "writes": 0, "lost": 1}),
-    "soaks.propagation": (
-        {"real": {"nodes": 3} | {step: {"worst_ms": 9} for step in ("new", "health", "drain")}},
-        {"real.nodes": 1, "real.drain.worst_ms": 501},
-    ),
     "soaks.restore": (
         zeros("missing doubled inconsistent gone_back failed_writers command_growth_mib node_growth_mib")
         | ones("backup_time_ratio restore_time_ratio")
@@ -201,56 +192,11 @@ RUNS = {
         {"step.ratio": float("nan")},
     ),
     "benches.bench": ({"cast": {"messages_per_s": 9}}, {"cast.messages_per_s": 0}),
-    "benches.evaluation": (ones("observations observation_us"), {"observations": 0}),
-    "benches.foundation_overhead": ({"send_message": {"samples": 9}}, {"send_message.samples": 0}),
-    "benches.growth": ({"operations": {"call": {"ratio": 1}}}, {"operations": {}, "operations.call.ratio": 1.6}),
-    "benches.model_bench": (
-        ones("vectors calls_around_kill") | {"vectors_equal": True, "failed": 0},
-        {"vectors": 0, "vectors_equal": False, "failed": 1},
-    ),
-    "benches.part_costs": (
-        ones("observer_ns interceptor_ns idle_import_ms idle_rss_mb")
-        | {"released": ones("interceptor_ns idle_import_ms idle_rss_mb")},
-        {"released": {}},
-    ),
-    "benches.bridge": (
-        {"rates": {"pub": {"ratio": 0.5}}, "dropped": 100_000, "growth_mb": 0}
-        | {
-            "tunnel": {
-                it: ones("ratio direct_path_ratio") for it in ("one_way_100_b", "one_way_1_mb", "round_trip_100_b")
-            }
-        },
-        {"rates.pub.ratio": 0.4, "tunnel.one_way_100_b.ratio": 0.4, "dropped": 0, "growth_mb": 11},
-    ),
-    "benches.idle_voters": ({"keys": {"cpu_ratio": 0.5}}, {"keys.cpu_ratio": 0.51}),
-    "benches.isolation": (ones("alone_per_s waiting_ticks ratio"), {"waiting_ticks": 0, "ratio": 0.79}),
-    "benches.large_task": ({"seconds": {"bytes": ones("client_s node_s")}}, {"seconds.bytes.node_s": 0, "seconds": {}}),
     "benches.peers.messaging": (
         {"loads": {"calls": {"per_s": {"local": [9]}, "processor_us": {"local": [8]}}}},
         {"loads.calls.per_s.local.0": 0, "loads.calls.processor_us.local": [], "loads": {}},
     ),
-    "benches.start": (
-        {step: {"ratio": 0.9} for step in ("run", "start", "call", "cast", "publish", "lock")},
-        {"start.ratio": 0, "lock": {}},
-    ),
-    "benches.polyglot": (
-        {"tasks_per_s": {"fdn": {"loaded": 9}}, "to_bullmq": {"fdn": {"loaded": 1}}},
-        {"tasks_per_s.fdn.loaded": 0, "to_bullmq": {}},
-    ),
-    "benches.roadmap.command": (
-        {
-            "dashboard": {"kill": {"longest_s": 1}},
-            "demand": {"saved_at_equal_p99": 0.2},
-            "erlang": {"to_fdn": {"small": {"outage": 10, "idle_bytes": 2}}, "calls": {"6": {"avoid_s": 3}}},
-            "memory": {"large": {"peak_ratio": 0.5, "after_ratio": 0.5}},
-            "race": {"skewed": ones("lost_updates pairs_in_order")},
-            "routing": {"few": {"saved": 0.5, "lost": 0}},
-        },
-        {"erlang": {}, "erlang.to_fdn.small.idle_bytes": 1, "race.skewed.lost_updates": 0, "routing.few.lost": 1},
-    ),
     "benches.work": ({"measured": ["fdn"], "failed": {}}, {"measured": [], "failed": {"actors": "an error"}}),
-    "benches.peers.events": ({"rows": [{"events_per_s": 9}]}, {"rows.0.events_per_s": 0}),
-    "benches.peers.grid": ({"cells": [{"per_s": 9}]}, {"cells.0.per_s": 0}),
     "benches.peers.suite": ({"rows": [{"median": 9}]}, {"rows": [], "cluster": {"formed_s": None}}),
     "fuzzing.fuzz": (
         {"inputs": 9, "crashes": 0, "honest": {"after": {"ping": {"calls": 9, "failed": 1}}}},
@@ -322,8 +268,8 @@ def test_healing_measures_a_missing_comparison_once(tmp_path, monkeypatch, capsy
 
 
 def test_each_command_has_its_help(capsys):
-    commands = [["soak"], ["bench"], ["eval"], ["fuzz"]]
-    commands += [["soak", name] for name in SOAKS if name != "nodes"] + [["bench", name] for name in BENCHES]
+    commands = [["soak"], ["bench"], ["fuzz"]]
+    commands += [["soak", name] for name in SOAKS] + [["bench", name] for name in BENCHES]
     for verb, *words in commands:
         with pytest.raises(SystemExit, match="0"):
             door.VERBS[verb].run(ROOT, [*words, "--help"])

@@ -65,7 +65,7 @@ def test_weights_outlive_their_first_holder_and_retries_hide_its_death(tmp_path:
 def test_the_manuals_search_finds_the_page_about_refunds(tmp_path: Path) -> None:
     hub = pytest.importorskip("huggingface_hub")
     if not isinstance(hub.try_to_load_from_cache("Xenova/all-MiniLM-L6-v2", "onnx/model.onnx"), str):
-        pytest.skip("the model is not in the hub's cache; `python3 -m tools bench model` downloads it")
+        pytest.skip("the model is not in the hub's cache; the guide's `search.py` downloads it at its first start")
     for block in blocks(ROOT / "docs/how-to/serve-models.md"):
         if block.mark == "file":
             (tmp_path / block.name).write_text(block.text)

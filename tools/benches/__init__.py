@@ -1,1 +1,1 @@
-"""`python3 -m tools bench` and `eval`: this checkout beside other systems and earlier commits."""
+"""`python3 -m tools bench`: this checkout beside other systems and earlier commits."""

@@ -1,9 +1,7 @@
 """`bench`: this checkout beside other systems in the same run. A run fails if a measurement is missing.
 
-`cast`, `call` and `stream` run `fdn bench`. `events` puts nats-py with nats-server beside fdn, and writes events.json
-and events.txt into a folder. `growth` measures operations among 10, 100 and 1,000 names, and fails if a cost grows.
-`--peers` measures all that concerns messages, and prints a table of the targets. The peers are installed into
-.venv/peers (and from Debian, for root), or left out by name.
+`cast`, `call` and `stream` run `fdn bench`. `--peers` measures all that concerns messages, and prints a table of the
+targets. The peers are installed into .venv/peers (and from Debian, for root), or left out by name.
 """
 
 import argparse
@@ -17,28 +15,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from tools.runs import SOME, Misses, RunParser, Targets, exit_status, report, say
+from tools.runs import SOME, Misses, RunParser, Targets, exit_status, say
 
 __all__ = ("BENCHES", "bench", "table", "verdict")
 
 # The benchmarks with options of their own, and their modules in this package.
-BENCHES: Final = {
-    "bridge": "bridge",
-    "foundation": "foundation_overhead",
-    "idle": "idle_voters",
-    "isolation": "isolation",
-    "large-task": "large_task",
-    "model": "model_bench",
-    "nats": "peers.messaging",
-    "parts": "part_costs",
-    "polyglot": "polyglot",
-    "roadmap": "roadmap.command",
-    "start": "start",
-    "work": "work",
-}
-_KINDS: Final = ("cast", "call", "stream", "events")
+BENCHES: Final = {"nats": "peers.messaging", "work": "work"}
+_KINDS: Final = ("cast", "call", "stream")
 _DEFAULT_KINDS: Final = ("cast", "call")
-_RESULTS: Final = Path("build", "bench")
 # Written out, so that --help needs nothing but the standard library; a test holds them to those of tools.benches.peers.
 _PEERS: Final = ("pyzmq", "pyzmq-asyncio", "erlang", "zenoh", "nats", "redis")
 _PARTS: Final = ("side_by_side", "shared", "blob", "mixed", "overload", "load", "consensus", "imports", "cluster")
@@ -53,7 +37,7 @@ def verdict(results: Mapping[str, Any]) -> Misses:
 
 
 def bench(root: Path, arguments: Sequence[str]) -> int:
-    """Run `fdn bench` for casts, calls and streams, and events beside nats-py; print tables."""
+    """Run `fdn bench` for casts, calls and streams, or the benchmark that the arguments select."""
     from fdn.cli.bench_options import note_ignored_settings  # here, because fdn is only in .venv
 
     note_ignored_settings()
@@ -61,14 +45,10 @@ def bench(root: Path, arguments: Sequence[str]) -> int:
         return int(importlib.import_module(f"tools.benches.{BENCHES[arguments[0]]}").run(arguments[1:]))
     parser = RunParser("bench", __doc__, json_file=True)
     parser.epilog = f"Each of these benchmarks has its own --help: {', '.join(BENCHES)}"
-    parser.add_argument("kinds", nargs="*", metavar="KIND", help=f"{', '.join(_KINDS)} (default: cast call), or growth")
+    parser.add_argument("kinds", nargs="*", metavar="KIND", help=f"{', '.join(_KINDS)} (default: cast call)")
     parser.names("--peers", _PEERS, "measure beside these")
-    parser.option("--grid", False, "round trips, payloads and senders, beside Erlang")
-    parser.option("--quick", False, "with growth, --peers, --grid or --against: rough figures")
+    parser.option("--quick", False, "with --peers or --against: rough figures")
     parser.names("--parts", _PARTS, "with --peers")
-    parser.option("--out", _RESULTS, "the folder for events")
-    parser.option("--subscribers", "1,5,50", "for events", type=_numbers)
-    parser.option("--duration", 3.0, "seconds of each figure of events")
     parser.add_argument("--against", metavar="COMMIT", help="messages, tasks, actors and imports beside that commit")
     parser.names("--only", _AGAINST_GROUPS, "with --against, measure only these groups")
     options = parser.parse_args(arguments)
@@ -76,24 +56,17 @@ def bench(root: Path, arguments: Sequence[str]) -> int:
         from tools.benches import against  # here, because it imports fdn, which is only in .venv
 
         return against.run(root, options.against, 1 if options.quick else against.ROUNDS, options.json, options.only)
-    if options.kinds == ["growth"]:
-        from tools.benches import growth
-
-        result = growth.measure(1 if options.quick else 7)
-        return report(options.json, result, growth.verdict(result), growth.lay_out)
     if options.json == Path("-"):
         return _to_standard_output(root, arguments)
     kinds = options.kinds or _DEFAULT_KINDS
     if unknown := [kind for kind in kinds if kind not in _KINDS]:
         parser.error(f"{unknown[0]!r} is none of {', '.join(_KINDS)}")
-    if options.peers is not None or options.grid:
-        if options.kinds or (options.peers is not None and options.grid):
-            parser.error("--peers and --grid are runs of their own: leave out the rest, or see --parts")
+    if options.peers is not None:
+        if options.kinds:
+            parser.error("--peers is a run of its own: leave out the rest, or see --parts")
         return _suite(root, options)
     results: dict[str, Any] = {}
     for kind in kinds:
-        if kind == "events":
-            continue
         command = [str(Path(sys.prefix, "bin", "fdn")), "bench", kind, "--json"]
         done = subprocess.run(command, cwd=root, stdout=subprocess.PIPE, check=False)
         if done.returncode:
@@ -103,8 +76,7 @@ def bench(root: Path, arguments: Sequence[str]) -> int:
         print("\n".join(table(kind, results[kind])))
     if options.json is not None:
         options.json.write_text(json.dumps(results, indent=2) + "\n", encoding="utf-8")
-    status = exit_status(verdict(results)) if results else 0
-    return max(status, _events(root, options)) if "events" in kinds else status
+    return exit_status(verdict(results))
 
 
 def table(kind: str, result: Mapping[str, Any]) -> list[str]:
@@ -130,30 +102,14 @@ def _to_standard_output(root: Path, arguments: Sequence[str]) -> int:
     return status
 
 
-def _events(root: Path, options: argparse.Namespace) -> int:
-    from tools.benches.peers import events  # here, because it imports fdn, which is only in .venv
-
-    return events.run(root, options.out, options.subscribers, options.duration)
-
-
 def _suite(root: Path, options: argparse.Namespace) -> int:
-    from tools.benches.peers import grid, suite
+    from tools.benches.peers import suite
 
-    if options.grid:
-        cells = grid.GridPlan.quick(say=suite.progress) if options.quick else grid.GridPlan(say=suite.progress)
-        return grid.run(root, cells, options.json)
     fields: dict[str, Any] = {"peers": options.peers, "say": suite.progress}
     if options.parts is not None:
         fields["parts"] = options.parts
     plan = suite.SuitePlan.quick(**fields) if options.quick else suite.SuitePlan(**fields)
     return suite.run(root, plan, options.json)
-
-
-def _numbers(text: str) -> tuple[int, ...]:
-    numbers = tuple(int(number) for number in text.split(","))
-    if min(numbers) < 1:
-        raise ValueError(text)
-    return numbers
 
 
 def _figure(value: Any) -> str:

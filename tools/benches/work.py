@@ -1,14 +1,13 @@
-"""`bench work`: tasks, workflows and actors beside their peers, worker processes, and large backlogs.
+"""`bench work`: tasks, workflows and actors beside taskiq and Restate.
 
 Each system syncs its work before it confirms it. `fdn` keeps three copies, and `fdn_keys` also encrypts. `fdn_1` and
-each peer keep one. Celery and taskiq run on Redis, and DBOS on PostgreSQL. The workflow has three steps. The systems
-take turns, and each figure is the median of the rounds.
+each peer keep one. taskiq runs on Redis. The workflow has three steps. The systems take turns, and each figure is the
+median of the rounds.
 """
 
 import asyncio
 import contextlib
 import functools
-import importlib
 import json
 import operator
 import os
@@ -16,32 +15,26 @@ import platform
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import fdn
-from fdn.hosting.processes.launcher import launch
 from fdn.soak.keyed_cluster import OPERATOR_KEY, KeyedCluster
 from fdn.testing import ProcessCluster, eventually
-from tools.benches.peers import environment, machine, servers
+from tools.benches.peers import environment, machine
 from tools.benches.peers.work_load import measure_async
 from tools.benches.work_app import Counter, add_one, three_steps
-from tools.progress import StepFailedError
 from tools.runs import NONE, SOME, RunParser, Targets, announce, report
 
 __all__ = ("run", "verdict")
 
 _ROOT: Final = Path(__file__).parents[2]
 _COPIES: Final = {"fdn": 3, "fdn_keys": 3, "fdn_1": 1}
-_ISOLATED: Final = ("taskiq", "restate")  # each runs with its server in a network namespace
-_PEERS: Final = (*_ISOLATED, "celery", "dbos")
+_PEERS: Final = ("taskiq", "restate")  # each runs with its server in a network namespace
 _SYSTEMS: Final = (*_COPIES, *_PEERS)
-# Each further name is a module `work_NAME` here, whose `measure(quick)` returns flat figures.
-_PARTS: Final = (*_SYSTEMS, "workers", "million", "actors", "sleepers", "polls")
 # Each ratio divides a figure of fdn by the same figure of a peer.
 _RATIOS: Final = {
     "lone_task_1_to_taskiq": ("fdn_1", "taskiq", "lone", "p50_ms"),
@@ -50,9 +43,6 @@ _RATIOS: Final = {
     "task_to_taskiq": ("fdn", "taskiq", "loaded", "per_s"),
     "workflow_to_restate": ("fdn", "restate", "workflow", "loaded", "per_s"),
     "actors_to_restate": ("fdn", "restate", "actor", "loaded", "per_s"),
-    "task_to_celery": ("fdn", "celery", "loaded", "per_s"),
-    "task_to_dbos": ("fdn", "dbos", "loaded", "per_s"),
-    "workflow_cpu_to_dbos": ("fdn", "dbos", "workflow", "loaded", "cpu_ms"),
 }
 _CLIENT_S_MAX: Final = 150.0
 
@@ -61,9 +51,9 @@ verdict: Final = Targets({"failed": NONE, "measured": SOME})
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Measure the chosen parts one after another. A peer that cannot be installed is left out, with the reason."""
+    """Measure the chosen systems in turns. A peer that cannot be installed is left out, with the reason."""
     parser = RunParser("bench work", __doc__, json_file=True)
-    parser.names("--parts", _PARTS, "the parts (all)", _PARTS)
+    parser.names("--parts", _SYSTEMS, "the systems (all)", _SYSTEMS)
     parser.option("--quick", False, "rough figures")
     parser.option("--rounds", 3, "the runs of each system; one with --quick", least=1)
     options = parser.parse_args(arguments)
@@ -73,16 +63,11 @@ def run(arguments: Sequence[str]) -> int:
     with contextlib.redirect_stdout(sys.stderr):
         python, result["left_out"] = environment.ensure_all(_ROOT, [it for it in options.parts if it in _PEERS])
         parts = [it for it in options.parts if it not in result["left_out"]]
-        turns = [it for it in parts if it in _SYSTEMS] * rounds + [it for it in parts if it not in _SYSTEMS]
         with machine.watched() as result["machine"]:
-            for name in (it for it in turns if it not in result["failed"]):
+            for name in (it for it in parts * rounds if it not in result["failed"]):
                 print(f"measuring {name}", flush=True)
                 try:
-                    if name in _SYSTEMS:
-                        runs.setdefault(name, []).append(announce(name, _system(name, python, seconds)))
-                    else:
-                        module = importlib.import_module(f"tools.benches.work_{name}")
-                        result |= announce(name, module.measure(options.quick))
+                    runs.setdefault(name, []).append(announce(name, _system(name, python, seconds)))
                 except Exception as error:  # the other parts' figures stay valid
                     traceback.print_exc()
                     result["failed"][name] = repr(error)
@@ -102,13 +87,9 @@ def _system(name: str, python: Path | None, seconds: float) -> dict[str, Any]:
     assert python is not None
     program = environment.server_program(_ROOT, name)
     command = [str(python), "-m", f"tools.benches.peers.work_{name}"]
-    variables = {"PATH": os.environ["PATH"], "PYTHONPATH": str(_ROOT), "C_FORCE_ROOT": "1"}
-    if name in _ISOLATED:
-        isolated = environment.isolated([*command, program, str(seconds)])
-        printed = subprocess.check_output(isolated, env=variables, timeout=_CLIENT_S_MAX)
-    else:
-        server = servers.synced_redis(program) if name == "celery" else servers.postgres(program)
-        printed = _beside_worker(command, server, variables, seconds)
+    variables = {"PATH": os.environ["PATH"], "PYTHONPATH": str(_ROOT)}
+    isolated = environment.isolated([*command, program, str(seconds)])
+    printed = subprocess.check_output(isolated, env=variables, timeout=_CLIENT_S_MAX)
     version = environment.versions(python)["restate-sdk" if name == "restate" else name]
     return {"version": version, "copies": 1, **json.loads(printed.splitlines()[-1])}
 
@@ -146,30 +127,6 @@ async def _load(endpoint: str, cluster: str, key_file: str, seconds: float) -> d
 
         task, workflow = functools.partial(run, add_one), functools.partial(run, three_steps)
         return await measure_async(os.getpid(), seconds, task, workflow, lambda key: client.actor(Counter, key).add())
-
-
-def _beside_worker(
-    command: Sequence[str], server: contextlib.AbstractContextManager[str], variables: dict[str, str], seconds: float
-) -> bytes:
-    """Run a peer's client beside its server and its worker, and return what the client has printed."""
-    with (
-        tempfile.TemporaryDirectory(prefix="fdn-work-") as folder,
-        server as url,
-        _running([*command, "worker", url], folder, variables) as log,
-    ):
-        client = [*command, "client", url, str(os.getpid()), str(seconds)]
-        try:
-            return subprocess.check_output(client, cwd=folder, env=variables, timeout=_CLIENT_S_MAX)
-        except subprocess.SubprocessError as error:
-            raise StepFailedError(f"{error}. The worker said\n{log.read_text(errors='replace')}") from None
-
-
-@contextlib.contextmanager
-def _running(command: Sequence[str], folder: str, variables: dict[str, str]) -> Iterator[Path]:
-    """Run a worker in a process group of its own, and yield its log."""
-    log = Path(folder, "worker.log")
-    with launch(command, cwd=folder, env=variables, log=log):
-        yield log
 
 
 def _medians(runs: Sequence[Any]) -> Any:

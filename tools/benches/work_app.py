@@ -2,7 +2,7 @@
 
 import fdn
 
-__all__ = ("Counter", "add_one", "app", "nap", "poll", "three_steps")
+__all__ = ("Counter", "add_one", "app", "three_steps")
 
 app = fdn.App("work")
 
@@ -21,22 +21,6 @@ async def _next(value: int) -> int:
 async def three_steps(value: int, flow: fdn.Flow) -> int:
     """Return the next number, after three stored steps."""
     return await flow.step(_next, await flow.step(_next, await flow.step(_next, value - 2)))
-
-
-@app.workflow
-async def nap(flow: fdn.Flow) -> str:
-    """Sleep for a day."""
-    await flow.sleep("1d")
-    return "rested"
-
-
-@app.workflow
-async def poll(count: int, flow: fdn.Flow) -> int:
-    """Take turns at a step and a sleep, and return the number of turns."""
-    done = 0
-    while (done := await flow.step(_next, done)) < count:
-        await flow.sleep("5ms")
-    return done
 
 
 @app.actor("counter")

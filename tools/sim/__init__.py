@@ -15,7 +15,6 @@ from tools.sim.network import DialOutcome, Network, NetworkStats, Path, Rule
 from tools.sim.process import Core, CoreProgram, Process, Program
 from tools.sim.report import Failure, Figures, Run, Scenario, Violation, run, run_seeds
 from tools.sim.simulation import Simulation
-from tools.sim.study import Study, StudyRequest
 from tools.sim.world import World
 
 __all__ = (
@@ -54,8 +53,6 @@ __all__ = (
     "Run",
     "Scenario",
     "Simulation",
-    "Study",
-    "StudyRequest",
     "Uniform",
     "Verdict",
     "Violation",

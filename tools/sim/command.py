@@ -1,19 +1,17 @@
 """The command `sim`: runs a scenario with many seeds, and prints how to replay a failed seed.
 
-It also runs studies, which repeat a paper's measurements and print both sets of figures. Subcommands such as `cluster`
-and `options` are dispatched to their own modules.
+Subcommands such as `cluster` and `options` are dispatched to their own modules.
 """
 
 import argparse
 import concurrent.futures
 import contextlib
 import functools
-import gc
 import json
 import os
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,8 +21,7 @@ from tools.sim.cost import command as cost
 from tools.sim.healing import command as healing
 from tools.sim.options import command as options_command
 from tools.sim.readers import command as readers
-from tools.sim.scenarios import SCENARIOS, STUDIES
-from tools.sim.study import Study, StudyRequest
+from tools.sim.scenarios import SCENARIOS
 
 __all__ = ("play",)
 
@@ -63,8 +60,6 @@ def play(arguments: Sequence[str]) -> int:
     options = _parse(arguments)
     if options.patch is not None:
         return _play_patched(options.patch, arguments)
-    if options.scenario in STUDIES:
-        return _study(STUDIES[options.scenario], options)
     scenario = SCENARIOS[options.scenario]
     failed = 0
     runs = []
@@ -82,87 +77,24 @@ def play(arguments: Sequence[str]) -> int:
     return 1 if failed else 0
 
 
-def _study(study: Study, options: argparse.Namespace) -> int:
-    live, begun_at = sys.stderr.isatty(), time.monotonic()
-    # millions of objects live until the end, so frequent collections would waste time
-    gc.set_threshold(200_000, 20, 20)
-
-    def progress(text: str) -> None:
-        if live:
-            print(f"\r\x1b[K{study.name}: {text}", end="", file=sys.stderr, flush=True)
-        else:
-            # A single write, because branches print concurrently.
-            print(f"{study.name}: {text}, {time.monotonic() - begun_at:.0f} s\n", end="", file=sys.stderr, flush=True)
-
-    request = StudyRequest(
-        nodes=options.nodes or study.nodes,
-        seed=options.seed,
-        messages=options.messages or study.messages,
-        cycles=options.cycles or study.cycles,
-        edges=options.edges,
-        seeds=options.study_seeds or study.seeds,
-        trace=options.trace,
-        progress=progress,
-    )
-    begun = _cpu_s()
-    result = {
-        "study": study.name,
-        "simulated": True,
-        "nodes": request.nodes,
-        "seed": request.seed,
-        "messages": request.messages,
-        "cycles": request.cycles,
-        **study.measure(request),
-        "cpu_s": _cpu_s() - begun,
-    }
-    if live:
-        print("\r\x1b[K", end="", file=sys.stderr)
-    if options.json:
-        print(json.dumps(result, indent=2))
-    else:
-        head = f"{study.name}, simulated: {request.nodes:,} nodes, seed {request.seed}, {request.cycles} cycles"
-        print("\n".join((head, *study.table(result))))
-    return 0
-
-
-def _cpu_s() -> float:
-    """Return the CPU seconds of this process and of the children that it has waited for."""
-    return sum(os.times()[:4])
-
-
 def _parse(arguments: Sequence[str]) -> argparse.Namespace:
-    width = max(map(len, (*SCENARIOS, *STUDIES)))
-    every: tuple[Mapping[str, Scenario | Study], ...] = (SCENARIOS, STUDIES)
-    scenarios, studies = (
-        "\n".join(f"  {name:<{width}}  {it.summary} ({it.nodes} nodes)" for name, it in them.items()) for them in every
-    )
+    width = max(map(len, SCENARIOS))
+    scenarios = "\n".join(f"  {name:<{width}}  {it.summary} ({it.nodes} nodes)" for name, it in SCENARIOS.items())
     parser = argparse.ArgumentParser(
         prog="python3 -m tools sim",
         description=f"All of it in virtual time. {_MUTANTS} {_REAL}\n\n"
         f"the whole product:\n  {'cluster':<{width}}  {cluster.SUMMARY}; see `sim cluster --help`\n"
         f"  {'cost':<{width}}  {cost.SUMMARY}\n"
         f"  {'healing':<{width}}  {healing.SUMMARY}\n\n"
-        f"scenarios, for many seeds:\n{scenarios}\n\nstudies:\n{studies}",
+        f"scenarios, for many seeds:\n{scenarios}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("scenario", choices=[*SCENARIOS, *STUDIES], metavar="SCENARIO")
+    parser.add_argument("scenario", choices=SCENARIOS, metavar="SCENARIO")
     parser.add_argument("--seeds", type=_positive, default=None, metavar="N", help="how many seeds (10)")
     parser.add_argument("--seed", type=int, default=0, metavar="S", help="the first of them; alone: only this one (0)")
     parser.add_argument("--nodes", type=_positive, default=None, metavar="N", help="how many processes")
     parser.add_argument(
         "--faults", type=_places, default=None, metavar="I,J", help="of the seed's schedule only these, or `none`"
-    )
-    parser.add_argument("--messages", type=_positive, default=None, metavar="N", help="of a study: broadcasts a figure")
-    parser.add_argument("--cycles", type=_positive, default=None, metavar="N", help="of a study: cycles beforehand")
-    parser.add_argument(
-        "--edges", type=Path, default=None, metavar="FILE", help="of hyparview: links and hops, as JSON lines"
-    )
-    parser.add_argument(
-        "--trace",
-        type=Path,
-        default=None,
-        metavar="FILE",
-        help="of partition: each node's view over time, as JSON lines",
     )
     parser.add_argument(
         "--patch", type=Path, default=None, metavar="FILE", help="plant a bug first, in a scratch copy of the source"
@@ -171,7 +103,6 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--keep-going", action="store_true", help="play the other seeds, too, when one has failed")
     parser.add_argument("--json", action="store_true", help="a summary for programs instead of the table")
     options = parser.parse_args(arguments)
-    options.study_seeds = options.seeds
     if options.seeds is None:
         # `--seed` alone means one seed, as in the command that replays a failure.
         options.seeds = 1 if any(it == "--seed" or it.startswith("--seed=") for it in arguments) else 10

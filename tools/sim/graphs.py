@@ -1,12 +1,11 @@
-"""Graph metrics from the papers on overlays, and a random regular graph as a baseline."""
+"""Graph metrics from the papers on overlays."""
 
-import random
 from collections import deque
 from collections.abc import Mapping, Sequence
 
 from fdn.topologies.identity import NodeId
 
-__all__ = ("Graph", "clustering", "components", "distances", "path_length", "random_regular")
+__all__ = ("Graph", "clustering", "components", "distances", "path_length")
 
 Graph = Mapping[NodeId, Sequence[NodeId]]  # adjacency lists; every neighbour is also a key
 
@@ -56,38 +55,3 @@ def path_length(graph: Graph, sources: Sequence[NodeId]) -> float:
         total += sum(found.values())
         count += len(found) - 1
     return total / max(count, 1)
-
-
-def random_regular(count: int, degree: int, rng: random.Random) -> Graph:
-    """Return a random regular graph of the given degree. A node that could not be paired has one neighbour fewer.
-
-    The configuration model: ends of links are paired at random; pairs that would be loops or doubles exchange partners
-    with random others.
-    """
-    ends = [node for node in range(count) for _ in range(degree)]
-    rng.shuffle(ends)
-    neighbours: list[set[int]] = [set() for _ in range(count)]
-    left = []
-    for one, other in zip(ends[::2], ends[1::2], strict=False):
-        if one == other or other in neighbours[one]:
-            left.append((one, other))
-        else:
-            neighbours[one].add(other)
-            neighbours[other].add(one)
-    for one, other in left:
-        for _ in range(100):
-            third = rng.randrange(count)
-            fourth = rng.choice(sorted(neighbours[third])) if neighbours[third] else third
-            if (
-                len({one, other, third, fourth}) == 4
-                and third not in neighbours[one]
-                and fourth not in neighbours[other]
-            ):
-                neighbours[third].remove(fourth)
-                neighbours[fourth].remove(third)
-                for left_end, right_end in ((one, third), (other, fourth)):
-                    neighbours[left_end].add(right_end)
-                    neighbours[right_end].add(left_end)
-                break
-    names = [NodeId(f"n{node}") for node in range(count)]
-    return {names[node]: tuple(names[peer] for peer in sorted(peers)) for node, peers in enumerate(neighbours)}

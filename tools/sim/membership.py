@@ -48,7 +48,6 @@ from fdn.topologies.swim import (
     Tick,
 )
 from fdn.topologies.swim.messages import CLAIMS_MAX, PushPull
-from tools.sim.everybody import Everybody
 from tools.sim.network import DialOutcome
 from tools.sim.process import Process
 
@@ -75,7 +74,6 @@ class MemberSettings:
         core: Makes the SWIM core at each start.
         redial_least_s: The backoff before the first redial of a lost link. It doubles each time, jittered by half.
         redial_most_s: The maximum backoff.
-        keeps_changes: Whether to fill `Member.changes`. With a thousand members, this takes gigabytes.
     """
 
     swim: SwimSettings = dataclasses.field(default_factory=SwimSettings)
@@ -86,7 +84,6 @@ class MemberSettings:
     core: type[Swim] = Swim
     redial_least_s: float = 0.05
     redial_most_s: float = 2.0
-    keeps_changes: bool = True
 
 
 @dataclasses.dataclass(slots=True, eq=False)
@@ -105,8 +102,7 @@ class Member:
 
     Attributes:
         swim: The core, for inspection.
-        changes: Every membership change since the start, if `keeps_changes` is set.
-        on_changed: Called after each change.
+        changes: Every membership change since the start.
     """
 
     def __init__(self, settings: MemberSettings, process: Process) -> None:
@@ -117,7 +113,6 @@ class Member:
         claim = MemberClaim(me, (process.life, 0), Status.ALIVE, name=me, endpoints=endpoints, by=me)
         self.swim = settings.core(claim, settings.swim, process.rng, is_host_silent=self._is_host_silent)
         self.changes: list[MemberChanged] = []
-        self.on_changed: Callable[[], object] = lambda: None
         self._healer = PartitionHealer(
             me, [_SCHEME + seed for seed in settings.seeds], _CHANNEL, settings.healer, process.rng
         )
@@ -157,11 +152,6 @@ class Member:
         order = list(others)
         self._process.rng.shuffle(order)
         self._know(others, dict.fromkeys(others), order, 0)
-
-    def learn_with_all(self, everybody: Everybody) -> None:
-        """Like `learn`, for thousands of members that then neither join nor leave, and have no links."""
-        me = NodeId(self._process.name)
-        self._know(everybody.known_to(me), everybody.watched_by(me), *everybody.order_for(me))
 
     def _know(
         self, others: dict[NodeId, MemberClaim], watched: dict[NodeId, float | None], order: list[NodeId], place: int
@@ -275,9 +265,7 @@ class Member:
 
     def _on_changed(self, change: MemberChanged) -> None:
         peer, after = change.subject, change.after
-        if self._settings.keeps_changes:
-            self.changes.append(change)
-        self.on_changed()
+        self.changes.append(change)
         if after is None:
             self._process.note("forgets", peer)
         elif self._process.world.is_noted:

@@ -33,7 +33,7 @@ class World:
     Attributes:
         now: True time, seconds.
         event_count: The number of events so far.
-        is_noted: Whether notes are taken: a study of a thousand members would take millions, and reads none.
+        is_noted: Whether notes are taken: a large cluster takes millions.
     """
 
     def __init__(self, seed: int, notes_max: int = 200) -> None:

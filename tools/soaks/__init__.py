@@ -7,14 +7,13 @@ from typing import Final
 
 __all__ = ("SOAKS",)
 
-# The name of each soak, and its module in this package. `nodes` runs when the command names no soak.
+# The name of each soak, and its module in this package.
 SOAKS: Final = {
     "actors": "actors",
     "bridge": "bridge.command",
     "capacity": "capacity",
     "cluster": "cluster",
     "code": "code",
-    "consumers": "consumers",
     "cuts": "cuts",
     "everything": "everything.command",
     "flows": "flows.command",
@@ -24,12 +23,10 @@ SOAKS: Final = {
     "incidents": "incidents",
     "mesh": "mesh",
     "metrics": "metrics",
-    "nodes": "nodes",
     "orders": "orders",
     "outbox": "outbox",
     "polyglot": "polyglot",
     "power-cuts": "power_cuts",
-    "propagation": "propagation",
     "restore": "restore",
     "snapshot": "snapshot",
     "stops": "stops.command",

@@ -1,4 +1,4 @@
-"""The app of `soak actors`, and of the actors in `bench work`."""
+"""The app of `soak actors`."""
 
 import asyncio
 from pathlib import Path

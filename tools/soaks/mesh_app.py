@@ -1,76 +1,14 @@
-"""The apps of `soak mesh` and `soak propagation`."""
+"""The apps of `soak mesh`: instances with the capability, instances without it, and the caller."""
 
 import asyncio
 import collections
 import contextvars
 import time
-from collections.abc import AsyncIterator
 from typing import Any, Final
 
 import fdn
 
-__all__ = ("able", "app", "caller", "plain", "words")
-
-# -- soak propagation: each node records when it first sees each change of the registry
-
-app: Final = fdn.App("propagation")
-_seen: Final[dict[str, dict[str, float]]] = {}  # by node: the loop time at which each state was first seen
-
-
-def words(instance: fdn.Instance) -> str:
-    """Describe an instance's state: its service, health and readiness."""
-    return f"{instance.service} {instance.health} {'ready' if instance.ready else 'held'}"
-
-
-@app.lifespan
-async def follow(node: fdn.Node) -> AsyncIterator[None]:
-    """Note each change when it is seen."""
-    seen = _seen[node.name] = {}
-    now = asyncio.get_running_loop().time
-
-    async def note() -> None:
-        async for change in node.registry.watch():
-            if change.after is not None:
-                seen.setdefault(words(change.after), now())
-
-    noting = asyncio.create_task(note())
-    yield
-    noting.cancel()
-
-
-@app.service("mesh")
-class Mesh:
-    """Changes this node's registrations, and returns the time of each change on the machine-wide clock."""
-
-    def __init__(self, node: fdn.Node) -> None:
-        self._node = node
-        self._ill: set[str] = set()
-
-    def seen(self) -> dict[str, float]:
-        """Return the time at which this node first saw each instance state."""
-        return _seen[self._node.name]
-
-    async def begin(self, service: str) -> float:
-        """Register a new service."""
-        began_at = asyncio.get_running_loop().time()
-        check = fdn.Check(lambda: service not in self._ill, every=3600, fall=1, name="well")
-        self._node.serve(service, lambda: None, checks=[check])
-        return began_at
-
-    async def fail(self, service: str) -> float:
-        """Make the service's health check fail, and trigger the check."""
-        self._ill.add(service)
-        self._node.registry.look(service)
-        return asyncio.get_running_loop().time()
-
-    async def hold(self, service: str) -> float:
-        """Mark the service as not ready, so that it gets no more calls."""
-        began_at = asyncio.get_running_loop().time()
-        self._node.registry.hold(service)
-        return began_at
-
-
-# -- soak mesh: instances with the capability, instances without it, and the caller
+__all__ = ("able", "caller", "plain")
 
 able: Final = fdn.App("able")
 plain: Final = fdn.App("plain")

@@ -12,7 +12,7 @@ from typing import Any, Final
 __all__ = ("by_package", "measure")
 
 _PACKAGES: Final = ("fdn", "transports", "topologies", "consensus")
-_TARGET: Final = 0.9  # of the roadmap
+_TARGET: Final = 0.9
 _REPORT: Final = "coverage.json"
 # `_exit` saves the data of forked workers. A process that SIGKILL ends saves nothing.
 _SETTINGS: Final = """

@@ -4,8 +4,6 @@ They are pure, online and bounded in memory, and need no training. A value outsi
 seldom left gets two votes, and is an outlier if they add up to 1. The *range rule* measures the distance from that
 range, and the *median rule* the distance from the median in interquartile ranges. For a level shift or an unusual time
 of day, a smoothed value must lie outside the whole range of its recent past.
-
-`python3 -m tools eval anomaly` scores this code, and `eval --cross-validate` chooses `OUTLIER_THRESHOLDS`.
 """
 
 import math
@@ -17,9 +15,7 @@ from fdn.metrics.forecast import DAY_S, SortedWindow
 
 __all__ = (
     "LOOKBACK_S",
-    "OUTLIER_THRESHOLDS",
     "WARM_UP",
-    "OutlierThresholds",
     "SeriesDetector",
     "SeriesDeviation",
     "sibling_outliers",
@@ -43,23 +39,11 @@ _LEVEL_GAIN: Final = 1 / 4
 _RESIDUAL_GAIN: Final = 1 / 2
 _PROFILE_GAIN: Final = 1 / 4
 _SLOTS_MAX: Final = 1440  # time slots in the daily profile
+# the distances at which each rule's vote is 1, chosen by cross-validation on labelled series
+_OUTLIER_IQRS: Final = 10  # from the median, in interquartile ranges
+_OUTLIER_WIDTHS: Final = 0.8  # from the usual range, in widths of that range
 _SCORE_MAX: Final = 1000.0
 _SIBLING_DEVIATIONS: Final = 5.0  # median absolute deviations
-
-
-class OutlierThresholds(NamedTuple):
-    """The distances at which each rule's vote is 1.
-
-    Attributes:
-        iqrs: The distance from the median, in interquartile ranges.
-        widths: The distance from the usual range, in widths of that range.
-    """
-
-    iqrs: float
-    widths: float
-
-
-OUTLIER_THRESHOLDS: Final = OutlierThresholds(iqrs=10, widths=0.8)
 
 
 class SeriesDeviation(NamedTuple):
@@ -115,12 +99,10 @@ class SeriesDetector:
     Args:
         step_s: The usual time between two values.
         floor: The least width of a range, so that a tiny change in a constant series is no anomaly.
-        thresholds: The weights of the two votes on an outlier.
     """
 
-    def __init__(self, step_s: float, floor: float = 0.0, thresholds: OutlierThresholds = OUTLIER_THRESHOLDS) -> None:
+    def __init__(self, step_s: float, floor: float = 0.0) -> None:
         self._floor = floor
-        self._thresholds = thresholds
         size = max(_SETTLED_COUNT, min(_WINDOW_MAX, int(LOOKBACK_S / step_s)))
         self._values = _Range(size, min(1 / 4, _TAIL_VALUES_PER_DAY * step_s / DAY_S))
         self._latest = _Range(_MEDIAN_WINDOW)
@@ -168,9 +150,9 @@ class SeriesDetector:
 
     def _outlier(self, value: float, floor: float) -> float:
         """Record a value, and return the sum of its two votes. A value within the usual range gets no vote."""
-        score = self._values.excess(value, floor) / self._thresholds.widths
+        score = self._values.excess(value, floor) / _OUTLIER_WIDTHS
         if score:
-            score += self._latest.distance(value, _IQR_FLOOR_SHARE * floor) / self._thresholds.iqrs
+            score += self._latest.distance(value, _IQR_FLOOR_SHARE * floor) / _OUTLIER_IQRS
         self._latest.add(value)
         self._values.add(value)
         return score

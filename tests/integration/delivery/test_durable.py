@@ -1,4 +1,3 @@
-from tools.soaks.consumers import measure
 from tools.soaks.streams import tally
 
 
@@ -7,7 +6,3 @@ def test_the_tally_finds_each_broken_guarantee():
     wanted = {"lost": 2, "handled": 2, "handled_again": 2, "stored_twice": 1, "out_of_order": 1, "again_unmarked": 1}
     assert wanted.items() <= found.items()
     assert tally([], [], [], ["a 1 2", "a 2 2", "a 1 1"])["begun_stale"] == 1
-
-
-def test_each_group_of_the_growth_study_handles_each_event():
-    assert measure(2, 3, 50, 0.001)["handled"] == 100

@@ -2,11 +2,8 @@
 
 import contextlib
 import json
-import os
 import shutil
-import signal
 import socket
-import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -17,7 +14,7 @@ from fdn.hosting.processes.launcher import launch
 from fdn.hosting.processes.ports import free_port
 from tools.progress import StepFailedError
 
-__all__ = ("NATS_FLAGS", "REDIS_FLAGS", "nats", "postgres", "redis", "synced_redis")
+__all__ = ("NATS_FLAGS", "REDIS_FLAGS", "nats", "redis", "synced_redis")
 
 # The server picks a free loopback port, and writes it to a file. All other options are defaults.
 NATS_FLAGS: Final = ("--addr", "127.0.0.1", "--port", "-1")
@@ -62,30 +59,6 @@ def synced_redis(program: str) -> Iterator[str]:
     """Run a Redis server that syncs each write before it answers, and yield its URL."""
     with redis(program, ("--save", "", "--appendonly", "yes", "--appendfsync", "always")) as port:
         yield f"redis://127.0.0.1:{port}"
-
-
-@contextlib.contextmanager
-def postgres(program: str) -> Iterator[str]:
-    """Run a PostgreSQL server, which syncs each commit by default, and yield the URL of a database."""
-    programs, port = Path(program).parent, str(free_port())
-    user = "nobody" if os.geteuid() == 0 else None  # PostgreSQL refuses to run as root
-    with tempfile.TemporaryDirectory(prefix="fdn-peers-") as name, Path(name, "log").open("wb") as log:
-        if user:
-            shutil.chown(name, user)
-        create = [str(programs / "initdb"), "-D", "data", "-U", "work", "-A", "trust", "-E", "UTF8", "--no-sync"]
-        subprocess.run(create, cwd=name, user=user, stdout=log, check=True)
-        serve = [program, "-D", "data", "-h", "127.0.0.1", "-p", port, "-k", ""]
-        process = launch(serve, cwd=name, user=user, stdout=log, stderr=log)
-        try:
-            give_up_at = time.monotonic() + _START_S
-            while subprocess.call([programs / "pg_isready", "-q", "-h", "127.0.0.1", "-p", port]):
-                if time.monotonic() > give_up_at or process.poll() is not None:
-                    raise StepFailedError(f"postgres did not start. It said\n{Path(log.name).read_text('utf-8')}")
-                time.sleep(10 * _LOOK_S)
-            yield f"postgresql://work@127.0.0.1:{port}/work"
-        finally:
-            process.send_signal(signal.SIGQUIT)  # an immediate shutdown
-            process.wait()
 
 
 @contextlib.contextmanager

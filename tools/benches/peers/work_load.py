@@ -4,8 +4,6 @@ This module runs in the peers' environment too, so it imports neither fdn nor a 
 """
 
 import asyncio
-import collections
-import concurrent.futures
 import contextlib
 import itertools
 import statistics
@@ -17,10 +15,9 @@ import psutil
 
 from tools.runs import announce
 
-__all__ = ("IN_FLIGHT", "LoadMeter", "measure_async", "measure_blocking")
+__all__ = ("IN_FLIGHT", "LoadMeter", "measure_async")
 
 IN_FLIGHT: Final = 256
-_THREADS: Final = 4  # a blocking client waits for each sync, so one thread would leave the server idle
 
 
 class LoadMeter:
@@ -101,29 +98,3 @@ async def measure_async(
         counts = dict(zip(keys, await asyncio.gather(*map(actor, keys)), strict=True))
         result["actor"] = await lone_and_loaded("actor", lambda number, meter: keep_counting(keys[number], meter))
     return result
-
-
-def measure_blocking(
-    submit: Callable[[int], Any], result_of: Callable[[Any], object], root: int, seconds: float
-) -> dict[str, Any]:
-    """Measure lone tasks, and then `IN_FLIGHT` tasks at once, through a blocking client."""
-
-    def keep(meter: LoadMeter, in_flight: int) -> None:
-        pending: collections.deque[tuple[float, int, Any]] = collections.deque()
-        value = 0
-        while meter.runs() or pending:
-            if meter.runs() and len(pending) < in_flight:
-                value += 1
-                pending.append((time.perf_counter(), value, submit(value)))
-            elif pending:
-                began, given, handle = pending.popleft()
-                meter.count(began, given, result_of(handle))
-
-    for value in range(10):
-        result_of(submit(value))
-    keep(meter := LoadMeter(root, seconds / 2), 1)
-    lone = announce("lone", meter.figures())
-    meter = LoadMeter(root, seconds)
-    with concurrent.futures.ThreadPoolExecutor(_THREADS) as threads:
-        list(threads.map(keep, [meter] * _THREADS, [IN_FLIGHT // _THREADS] * _THREADS))
-    return {"lone": lone, "loaded": announce("loaded", meter.figures())}

@@ -1,10 +1,7 @@
-import random
-from collections import Counter
-
 import pytest
 
 from fdn.topologies.identity import NodeId
-from tools.sim.graphs import clustering, components, distances, path_length, random_regular
+from tools.sim.graphs import clustering, components, distances, path_length
 
 
 def graph_of(*pairs):
@@ -30,14 +27,3 @@ def test_components_are_sizes():
 def test_clustering_is_the_mean_over_nodes():
     """a and b: 1; c: one link of three possible; d has one neighbour, which counts as 0."""
     assert clustering(TRIANGLE_WITH_TAIL) == pytest.approx((1 + 1 + 1 / 3 + 0) / 4)
-
-
-def test_a_random_regular_graph_is_one():
-    graph = random_regular(400, 5, random.Random(1))
-    degrees = Counter(map(len, graph.values()))
-    assert degrees[5] >= 398
-    assert components(graph) == [400]
-    assert all(node in graph[peer] for node, peers in graph.items() for peer in peers)
-    assert all(node not in peers and len(set(peers)) == len(peers) for node, peers in graph.items())
-    assert clustering(graph) < 0.02
-    assert 3.9 < path_length(graph, list(graph)[:50]) < 4.3

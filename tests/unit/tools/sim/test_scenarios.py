@@ -1,4 +1,4 @@
-from tools.sim.scenarios import SCENARIOS, STUDIES
+from tools.sim.scenarios import SCENARIOS
 
 
 def test_each_is_found_by_its_name():
@@ -7,7 +7,3 @@ def test_each_is_found_by_its_name():
         assert scenario.name == name
         assert scenario.summary
         assert scenario.nodes >= 1
-    for name, study in STUDIES.items():
-        assert study.name == name
-        assert study.summary
-        assert study.nodes > 1

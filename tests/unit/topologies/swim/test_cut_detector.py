@@ -9,7 +9,7 @@ import fdn
 from fdn.testing import Cluster, virtual
 from fdn.topologies.swim import Status, SwimSettings
 from fdn.topologies.swim.cut_detector import CUT_OFF, CutDetector, CutFound
-from tools.sim.cut_study import DELAYS, LOOK_ALIKES, CutCluster
+from tools.sim.cut_cluster import DELAYS, LOOK_ALIKES, CutCluster
 from tools.sim.swim_scenarios import member
 
 

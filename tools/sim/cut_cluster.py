@@ -1,36 +1,34 @@
-"""`sim cuts`: how fast a network cut is detected, and whether that detection declares live members dead.
-
-Each case runs twice on the same seeds. In `swept`, SWIM learns which hosts acknowledge no packets
-(`topologies.swim.cut_detector`). In `plain` it does not, and finds silent members one by one.
-"""
+"""A simulated cluster with two sides, and the faults between them, for the tests of SWIM's cut detector."""
 
 import dataclasses
 import functools
 import random
-import statistics
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
+from fdn.topologies.hyparview import Peer
+from fdn.topologies.hyparview.hyparview import HyParView
+from fdn.topologies.hyparview.settings import HyParViewSettings
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim import MemberClaim, Status, Swim, SwimSettings
-from tools.runs import announce, table
-from tools.sim.membership import Member
+from tools.sim.membership import Member, MemberSettings
 from tools.sim.network import Path, Rule
-from tools.sim.partition_study import settings_for
 from tools.sim.process import Process
 from tools.sim.simulation import Simulation
-from tools.sim.study import Study, StudyRequest
 from tools.sim.swim_scenarios import member
 
-__all__ = ("CUTS", "DELAYS", "LOOK_ALIKES", "CutCluster")
+__all__ = ("DELAYS", "LOOK_ALIKES", "CutCluster")
 
 _MESH_MAX: Final = 32  # the default of `overlay.mesh_members_max`
 _SETTLES_S: Final = 10.0
 _GIVES_UP_S: Final = 120.0
 _POLL_S: Final = 0.1
 _FAULT_S: Final = 12.0  # longer than a cut's detection, and shorter than that of a large group's stall
-_RECOVERS_S: Final = 15.0
 _DELAY_S: Final = 1.0
+
+
+def _hyparview(claim: MemberClaim, rng: random.Random) -> HyParView:
+    return HyParView(Peer(claim.subject, claim.incarnation, claim.endpoints), HyParViewSettings(), rng)
 
 
 class _PlainSwim(Swim):
@@ -54,8 +52,9 @@ class CutCluster:
     def __init__(self, seed: int, count: int, side: int, *, is_swept: bool = True) -> None:
         self.simulation = simulation = Simulation(seed)
         simulation.world.is_noted = False
-        settings = settings_for(count, _MESH_MAX)
-        settings = dataclasses.replace(settings, core=Swim if is_swept else _PlainSwim, keeps_changes=True)
+        settings = MemberSettings(swim=SwimSettings.lan(), seeds=("n0", "n1"), core=Swim if is_swept else _PlainSwim)
+        if count > _MESH_MAX:
+            settings = dataclasses.replace(settings, overlay=_hyparview, is_partial=True)
         names = [f"n{number}" for number in range(count)]
         for name in names:
             simulation.add(name, functools.partial(Member, settings))
@@ -180,56 +179,6 @@ def _disturb(cluster: CutCluster, *, path: Path | None, lasts_s: float, bridges:
 LOOK_ALIKES: Final[Mapping[str, Callable[[CutCluster], None]]] = {
     "stall": _stall,
     "slow": _hold,
-    "loss of 20 %": functools.partial(_disturb, path=Path(loss=0.2), lasts_s=30.0),
-    "loss of 50 %": functools.partial(_disturb, path=Path(loss=0.5), lasts_s=30.0),
     "cut of 3 s": functools.partial(_disturb, path=None, lasts_s=3.0),
     "bridge": functools.partial(_disturb, path=None, lasts_s=30.0, bridges=1),
 }
-
-
-def _medians(runs: Sequence[Mapping[str, float]]) -> dict[str, float]:
-    """Return the median of each figure of `time_cut`, and the longest time until a side was dead."""
-    medians = {figure: statistics.median(run[figure] for run in runs) for figure in runs[0]}
-    return medians | {"dead_s_max": max(run["dead_s_max"] for run in runs)}
-
-
-def _measure(request: StudyRequest) -> Mapping[str, Any]:
-    count, seeds = request.nodes, range(request.seed, request.seed + request.seeds)
-    cuts: dict[str, Any] = {}
-    look_alikes: dict[str, Any] = {}
-    variants = {"plain": False, "swept": True}
-    for side in sorted({count // 2, max(1, count // 3), 1}, reverse=True):
-        for variant, is_swept in variants.items():
-            runs = [CutCluster(seed, count, side, is_swept=is_swept).time_cut() for seed in seeds]
-            title = f"{side} of {count}, {variant}"
-            cuts[title] = announce(title, _medians(runs))
-    for name, delay in DELAYS.items():
-        for after_s in (0.0, 3.0):  # before the sweep starts, and while it runs
-            runs = []
-            for seed in seeds:
-                (cluster := CutCluster(seed, count, count // 2)).delay(delay, after_s)
-                runs.append(cluster.time_cut())
-            title = f"{count // 2} of {count}, {name} after {after_s:g} s"
-            cuts[title] = announce(title, _medians(runs))
-    for name, fault in LOOK_ALIKES.items():
-        for variant, is_swept in variants.items():
-            counts = {"suspected": 0, "declared_dead": 0}
-            for seed in seeds:
-                fault(cluster := CutCluster(seed, count, count // 2, is_swept=is_swept))
-                cluster.simulation.run(_RECOVERS_S)
-                counts["suspected"] += len(cluster.accused(Status.SUSPECT))
-                counts["declared_dead"] += len(cluster.accused(Status.DEAD))
-            look_alikes[f"{name}, {variant}"] = announce(f"{name}, {variant}", counts)
-    return {"cuts": cuts, "look_alikes": look_alikes}
-
-
-CUTS: Final = Study(
-    name="cuts",
-    summary="seconds to detect a cut, and live members declared dead by faults that resemble one",
-    nodes=36,
-    messages=1,
-    cycles=1,
-    measure=_measure,
-    table=lambda result: [*table(result["cuts"]), "", *table(result["look_alikes"])],
-    seeds=3,
-)
