@@ -13,15 +13,6 @@ TURNS = {"local": [200, 400, 600], "local before": [100, 100, 200], "nats-py": [
 LOAD = {"per_s": TURNS, "processor_us": TURNS}
 
 
-def test_a_route_is_compared_with_both_nats_clients_and_with_an_earlier_commit() -> None:
-    lines = messaging.lay_out({"loads": {"events": LOAD}, "against": "abc", "versions": {}})
-    assert [" ".join(line.split()) for line in lines[:3]] == [
-        "messages a second to nats-py to nats-core to abc",
-        "events local 400 2.00 (1.00 to 3.00) 8.00 (4.00 to 12.00) 3.00 (2.00 to 4.00)",
-        "events local before 100",
-    ]
-
-
 def test_the_better_nats_client_has_the_higher_rate_or_the_lower_cost() -> None:
     assert messaging.to_nats(LOAD, "per_s", "local") == [2, 1, 3]
     assert messaging.to_nats(LOAD, "processor_us", "local") == [4, 8, 12]

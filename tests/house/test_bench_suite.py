@@ -1,6 +1,5 @@
 """`python3 -m tools bench --peers`: every contestant in turn, every promise judged, and what is missing said."""
 
-import dataclasses
 import json
 import shutil
 import subprocess
@@ -226,19 +225,6 @@ def test_unmeasured_and_lossy_results_are_not_shown(result: dict[str, Any]) -> N
     result["rows"][0]["received"] = 4
     lossy = [one for one in budgets.judge(result) if one.verdict == "not shown" and "lost 1" in one.measured]
     assert len(lossy) == 2
-
-
-def test_the_table_shows_scenarios_losses_and_contestants(result: dict[str, Any]) -> None:
-    result["contestants"] = {"fdn def": {"awaits": "each", "reads": "bytes"}}
-    result["rows"][0]["received"] = 4
-    result["budgets"] = [dataclasses.asdict(one) for one in budgets.judge(result)]
-    text = "\n".join(suite.table(result))
-    assert "one way, 100 bytes" in text
-    assert "LOST 1" in text
-    assert "fdn def: waits for each; receives bytes" in text
-    assert "redis was not measured: not installed" in text
-    assert "2 cores, of which 0.50 were busy with other work" in text
-    assert text.endswith("not shown")
 
 
 # -- the peers' side

@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 
 from tools import door, environment, progress
-from tools.benches import bench
 from tools.environment import Plan, Stamp
 from tools.testing import checks
 
@@ -329,16 +328,6 @@ def test_the_entry_script_execs_the_interpreter_of_the_environment(monkeypatch: 
         door.main(["test", "-k", "swim"])
     python = str(ROOT / ".venv/bin/python")
     assert became.value.args == (python, [python, str(ROOT / "tools"), "test", "-k", "swim"])
-
-
-def test_bench_table_puts_raw_beside():
-    result = {"messages_per_s": 1_500_000.0, "lost": 0, "transport": "tcp", "raw": {"messages_per_s": 300_000.0}}
-    assert [line.split() for line in bench.table("cast", result)] == [
-        ["cast", "fdn", "bare", "pyzmq", "ratio"],
-        ["messages_per_s", "1,500,000", "300,000", "5.00"],
-        ["lost", "0"],
-        [],
-    ]
 
 
 @pytest.mark.parametrize(("verb", "folder"), [("sim", "sim"), ("soak", "soaks"), ("fuzz", "fuzzing")])

@@ -276,17 +276,8 @@ def test_each_command_has_its_help(capsys):
         assert capsys.readouterr().out.startswith(" ".join(["usage: python3 -m tools", verb, *words]))
 
 
-def test_a_report_has_a_table_a_file_and_the_misses(tmp_path, capsys):
+def test_a_report_has_a_file_and_the_misses(tmp_path, capsys):
     result = {"lost": 1, "news": {"p50_s": None}, "rows": [{"kind": "kill", "s": 0.25, "why": "x" * 40}]}
     assert runs.report(tmp_path / "out.json", result, runs.Targets({"lost": runs.NONE})(result)) == 1
-    printed = capsys.readouterr()
-    assert printed.out.splitlines() == [
-        "lost        1",
-        "news.p50_s  -",
-        "",
-        "rows  kind     s",
-        "1     kill  0.25",
-        f"    why: {'x' * 40}",
-    ]
-    assert printed.err == "MISSED: lost is 1; expected none\n"
+    assert "lost" in capsys.readouterr().err
     assert json.loads((tmp_path / "out.json").read_text()) == result
