@@ -31,6 +31,7 @@ __all__ = ("LaunchPlan", "NodeProcess", "eventually", "first_line", "sigint_enab
 
 _READY_TIMEOUT_S: Final = 60.0  # generous, because a busy machine starts a process slowly
 _EXIT_TIMEOUT_S: Final = 60.0
+_READY_PREFIXES: Final = (b'{"event": "ready", "node"', b'{"event": "ready", "pid"')  # of a node; of a supervisor
 _POLL_S: Final = 0.02
 _TAIL_LINES: Final = 40
 _T = TypeVar("_T")
@@ -232,12 +233,13 @@ class NodeProcess:
         """Start the process with `seeds`, without waiting. Call `wait_ready` next."""
         plan = self._plan
         joins = [part for seed in seeds for part in ("--join", seed)] or ["--alone"]
+        subcommand = ("run",) if "--supervise" in plan.arguments else ("node", "run")
         self.ready = {}
         self._log_begins_at = self.log_file.stat().st_size if self.log_file.exists() else 0
         with sigint_enabled():
             self._process = launch(
                 leash.command(
-                    *("fdn.cli", "node", "run", "--json", "--name", self.name, "--cluster", plan.cluster),
+                    *("fdn.cli", *subcommand, "--json", "--name", self.name, "--cluster", plan.cluster),
                     *("--bind", plan.bind),
                     *(("--data-dir", str(plan.folder / f"{self.name}.data")) if plan.has_data_dir else ()),
                     *(("--advertise", plan.advertise) if plan.advertise else ()),
@@ -266,8 +268,9 @@ class NodeProcess:
             with self.log_file.open("rb") as log:
                 log.seek(self._log_begins_at)
                 for line in log.read().splitlines(keepends=True):
-                    if line.startswith(b'{"event": "ready", "node"') and line.endswith(b"\n"):
-                        self.ready = json.loads(line)
+                    if line.startswith(_READY_PREFIXES) and line.endswith(b"\n"):
+                        report = json.loads(line)
+                        self.ready = report["workers"][0] if "workers" in report else report
                         return
             if ended:
                 break

@@ -116,7 +116,8 @@ class ProcessCluster:
 
         Args:
             n: The number of new nodes.
-            *arguments: Extra arguments for `fdn node run`.
+            *arguments: Extra arguments for `fdn node run`. With `--supervise`, each node runs under `fdn run`, and
+                its `pid` and signals are those of the supervisor.
             app: The `MODULE:APP` to serve, from this process's module path or `folder`.
             join: The seed. None uses all running nodes; an empty string joins no node.
             names: The node names. The default is n1, n2 and so on.

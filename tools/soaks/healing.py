@@ -36,11 +36,11 @@ import fdn
 from fdn.hosting.processes.launcher import launch
 from fdn.services.alerts.requests import HEALING_ACTION
 from fdn.services.healing.requests import HealingAction, ReadHealingHistory
-from fdn.testing.fault_proxy import FaultProxy
+from fdn.testing import ProcessCluster
 from fdn.workers.pool_limits import cores
 from tools.runs import MEASURED, NONE, SOME, Misses, RunParser, Targets, at_least, below, report, say
 from tools.soaks.healing_app import DESCRIPTORS_MAX, LIMITS
-from tools.soaks.healing_cluster import MARKER, NAMES, SupervisedCluster, insist, until
+from tools.soaks.healing_cluster import MARKER, NAMES, HealingCluster, insist, until
 from tools.soaks.healing_look_alikes import LOOK_ALIKES, Scene
 
 __all__ = ("FAULTS", "judged", "run", "verdict")
@@ -75,7 +75,7 @@ class _Trials:
         trials: The record of each fault and of each quiet phase.
     """
 
-    def __init__(self, cluster: SupervisedCluster, limit_s: float, *, heals: bool) -> None:
+    def __init__(self, cluster: HealingCluster, limit_s: float, *, heals: bool) -> None:
         self._cluster = cluster
         self._limit_s = limit_s
         self._heals = heals
@@ -163,9 +163,9 @@ class _Trials:
         """Cause the fault, and return the target that its remedy should have."""
         cluster, client = self._cluster, await insist(self._cluster.observer)
         if kind == "kill":
-            cluster.kill(victim)
+            cluster.processes[victim].kill()
         elif kind == "cut":
-            cluster.cut(victim, is_cut=True)
+            cluster.isolate(victim)
         elif kind == "hang" and turn % 2 == 0:
             os.kill(pid, signal.SIGSTOP)
         elif kind in ("hang", "leak"):
@@ -182,11 +182,11 @@ class _Trials:
                 file.write(f"limit_{turn} = 99\n")
             return f"shop.limit_{turn}"
         else:
-            cluster.signal_parent(victim, signal.SIGSTOP)
+            cluster.processes[victim].pause()
             os.kill(pid, signal.SIGKILL)  # a starting node verifies its store, and a running node once a day
             await asyncio.sleep(0.3)
             _flip_bits(cluster.folder / f"{victim}.data" / "streams.db")
-            cluster.signal_parent(victim, signal.SIGCONT)
+            cluster.processes[victim].resume()
             return f"streams@{victim}"
         return victim
 
@@ -271,9 +271,9 @@ class _Trials:
             return await cluster.is_whole()
 
         if kind == "kill":
-            cluster.start(victim)
+            cluster.start_again(victim)
         elif kind == "cut":
-            cluster.cut(victim, is_cut=False)
+            cluster.processes.heal()
         if not await until(is_back, _MEND_S):
             raise RuntimeError(f"the cluster is not whole after the fault {kind} on {victim}")
         await cluster.drop_observers()
@@ -311,8 +311,8 @@ async def _lane(
 ) -> dict[str, Any]:
     """Run faults in a cluster of their own. After an error or a wrong action, its folder stays."""
     folder = Path(tempfile.mkdtemp(prefix="fdn-"))
-    with FaultProxy() if "cut" in faults else contextlib.nullcontext() as proxy:
-        cluster = SupervisedCluster(folder, proxy)
+    with ProcessCluster(folder, faults=True, name="soak") as processes:
+        cluster = HealingCluster(processes)
         trials = _Trials(cluster, _GIVE_UP_S if heals else options.cut_off, heals=heals)
         error, untold = "", []
         try:
@@ -328,7 +328,7 @@ async def _lane(
                 if has_phases:
                     await trials.rolling_restart()
                 untold = await trials.untold() if heals else []
-        except (RuntimeError, fdn.Error) as failure:
+        except (AssertionError, RuntimeError, fdn.Error) as failure:
             error = f"{failure} (logs in {folder})"
             say(f"soak: {error}")
     if error or untold or any(it["wrong"] or (it.get("is_cut_off") and heals) for it in trials.trials):

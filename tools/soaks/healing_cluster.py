@@ -3,26 +3,19 @@
 import asyncio
 import contextlib
 import json
-import os
-import signal
-import subprocess
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
-from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
 import fdn
-from fdn.hosting.processes import leash
-from fdn.hosting.processes.launcher import launch
-from fdn.testing.fault_proxy import FaultProxy
-from fdn.transports.channel import Channel
-from fdn.transports.endpoint import Endpoint
+from fdn.testing import ProcessCluster
 from tools.soaks.healing_app import SLOW_S, Cart
 
-__all__ = ("MARKER", "NAMES", "ClientRequest", "SupervisedCluster", "insist", "until")
+__all__ = ("MARKER", "NAMES", "ClientRequest", "HealingCluster", "insist", "until")
 
 NAMES: Final = ("n1", "n2", "n3", "n4")
 MARKER: Final = b"an order that is stored"
+_APP: Final = "tools.soaks.healing_app:app"
 _CALL_EVERY_S: Final = 0.05
 _CALLS_PER_EVENT: Final = 20
 _CARTS: Final = 12
@@ -82,40 +75,39 @@ async def insist(step: Callable[[], Awaitable[_T]]) -> _T:
     return await step()
 
 
-class SupervisedCluster:
-    """The processes, the proxy and the load. Only a cluster with a proxy can be cut.
+class HealingCluster:
+    """The load on a `ProcessCluster`, and the observations of it.
 
     Attributes:
+        processes: The nodes' supervisors, and the faults of the network.
         requests: The client's finished requests.
         victim: The node that the observer must not connect to.
     """
 
-    def __init__(self, folder: Path, proxy: FaultProxy | None) -> None:
-        self.folder = folder
+    def __init__(self, processes: ProcessCluster) -> None:
+        self.processes = processes
+        self.folder = folder = processes.folder
         self.requests: list[ClientRequest] = []
         self.victim = ""
-        self._proxy = proxy
-        self._parents: dict[str, subprocess.Popen[bytes]] = {}
+        self._endpoints: dict[str, str] = {}  # the proxy's, which outlast a restart
         self._observers: dict[str, fdn.Client] = {}
-        bound = {name: {it.value: str(self._bind(name).for_channel(it)) for it in Channel} for name in NAMES}
-        self._advertised = {name: proxy.listen(name, it) if proxy else it for name, it in bound.items()}
         (folder / "fdn.toml").write_text(_SETTINGS)
         (folder / "sent").touch()
 
     @contextlib.asynccontextmanager
     async def running(self, starting: asyncio.Lock) -> AsyncIterator[None]:
-        """Start the nodes and the load, and end all of them afterwards. Clusters take turns at `starting`."""
+        """Start the nodes and the load, and end the load afterwards. Clusters take turns at `starting`."""
         async with contextlib.AsyncExitStack() as stack:
-            stack.push_async_callback(self._close)
+            stack.push_async_callback(self.drop_observers)
             async with starting:
                 for name in NAMES:
                     (self.folder / f"{name}.toml").write_text("[config.shop]\n")
-                    self.start(name)
-                    if name == NAMES[0] and not await until(self.members, _START_S):
-                        raise RuntimeError(f"{name} did not start")
+                    self._set_environment(name)
+                    await asyncio.to_thread(self.processes.start, 1, "--supervise", app=_APP, names=[name])
+                    self._endpoints[name] = self.processes[name].endpoint
                 if not await until(self.is_whole, _START_S):
                     raise RuntimeError("the cluster did not form")
-            client = await stack.enter_async_context(fdn.Client(*map(self._endpoint, NAMES), cluster="soak"))
+            client = await stack.enter_async_context(fdn.Client(*self._endpoints.values(), cluster=self.processes.name))
             load = asyncio.create_task(self._load(client))
             try:
                 yield
@@ -123,45 +115,18 @@ class SupervisedCluster:
                 load.cancel()
                 await asyncio.wait([load])
 
-    # -- faults
+    def start_again(self, name: str) -> None:
+        """Start an ended node, without waiting for it. The first node has no seed, as is usual."""
+        self._set_environment(name)
+        self.processes[name].launch([it for other, it in self._endpoints.items() if name not in (other, NAMES[0])])
 
-    def start(self, name: str) -> None:
-        """Start a node's supervisor. The first node has no seed, as is usual."""
-        seeds = [self._endpoint(it) for it in NAMES if it != name and name != NAMES[0]]
-        advertise = ",".join(f"{channel}={where}" for channel, where in self._advertised[name].items())
-        environment = {key: value for key, value in os.environ.items() if not key.startswith("FDN_")}
-        environment |= {"SOAK_NODE": name, "PYTHONPATH": str(Path(__file__).parents[2])}
-        environment |= {"FDN_CONFIG__VALUES_FILE": f"{name}.toml", "XDG_CONFIG_HOME": str(self.folder)}
-        command = leash.command(
-            *("fdn.cli", "run", "--supervise", "tools.soaks.healing_app:app", "--name", name, "--cluster", "soak"),
-            *("--bind", str(self._bind(name)), "--advertise", advertise, "--data-dir", f"{name}.data"),
-            *([f"--join={it}" for it in seeds] or ["--alone"]),
-        )
-        log = self.folder / f"{name}.log"
-        self._parents[name] = launch(command, cwd=self.folder, env=environment, log=log, start_new_session=True)
+    def isolate(self, name: str) -> None:
+        """Cut a node off silently, from all other nodes and from clients."""
+        self.processes.cut([name])
+        self.processes.cut_clients(name)
 
-    def kill(self, name: str) -> None:
-        """Kill a node together with its supervisor, as the loss of its machine does."""
-        parent = self._parents.pop(name)
-        parent.kill()
-        parent.wait()
-
-    async def stop(self, name: str) -> None:
-        """Stop a node and its supervisor in order."""
-        self._parents[name].terminate()
-        await asyncio.to_thread(self._parents[name].wait, _START_S)
-        del self._parents[name]
-
-    def signal_parent(self, name: str, number: signal.Signals) -> None:
-        """Send a signal to a node's supervisor."""
-        self._parents[name].send_signal(number)
-
-    def cut(self, name: str, *others: str, is_cut: bool) -> None:
-        """Cut a node off silently, or end that: from `others`, or from all other nodes and from clients."""
-        assert self._proxy is not None
-        for other in others or ("", *(it for it in NAMES if it != name)):
-            self._proxy.change(name, other, cut=is_cut)
-            self._proxy.change(other, name, cut=is_cut)
+    def _set_environment(self, name: str) -> None:
+        self.processes.environment |= {"SOAK_NODE": name, "FDN_CONFIG__VALUES_FILE": f"{name}.toml"}
 
     # -- observations
 
@@ -169,7 +134,7 @@ class SupervisedCluster:
         """Return a client of a node that is not the victim."""
         name = next(it for it in NAMES if it != self.victim)
         if name not in self._observers:
-            client = fdn.Client(self._endpoint(name), cluster="soak", timeout=5.0, reconnect=False)
+            client = fdn.Client(self._endpoints[name], cluster=self.processes.name, timeout=5.0, reconnect=False)
             await client.connect()
             self._observers[name] = client
         return self._observers[name]
@@ -242,14 +207,3 @@ class SupervisedCluster:
                 if number % _CALLS_PER_EVENT == 0:
                     group.create_task(send_work(number // _CALLS_PER_EVENT))
                 await asyncio.sleep(_CALL_EVERY_S)
-
-    async def _close(self) -> None:
-        await self.drop_observers()
-        for name in list(self._parents):
-            self.kill(name)
-
-    def _bind(self, name: str) -> Endpoint:
-        return Endpoint("ipc", str(self.folder / f"socket-{name}"))
-
-    def _endpoint(self, name: str) -> str:
-        return self._advertised[name]["coordination"]

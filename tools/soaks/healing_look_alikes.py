@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 import fdn
 from tools.soaks.healing_app import LIMITS, Cart
-from tools.soaks.healing_cluster import NAMES, SupervisedCluster, insist
+from tools.soaks.healing_cluster import NAMES, HealingCluster, insist
 
 __all__ = ("LOOK_ALIKES", "Scene")
 
@@ -21,7 +21,7 @@ __all__ = ("LOOK_ALIKES", "Scene")
 class Scene(NamedTuple):
     """Where a look-alike happens: the cluster, a node with a copy of the stream, its process, and the turn."""
 
-    cluster: SupervisedCluster
+    cluster: HealingCluster
     victim: str
     pid: int
     turn: int
@@ -44,9 +44,9 @@ class Scene(NamedTuple):
 
 async def _quick_reboot(scene: Scene) -> None:
     """A machine dies, and is back within seconds."""
-    scene.cluster.kill(scene.victim)
+    scene.cluster.processes[scene.victim].kill()
     await asyncio.sleep(4)
-    scene.cluster.start(scene.victim)
+    scene.cluster.start_again(scene.victim)
 
 
 async def _filled_pool(scene: Scene) -> None:
@@ -69,9 +69,9 @@ async def _crashed_copy(scene: Scene) -> None:
 
 async def _short_cut(scene: Scene) -> None:
     """A switch restarts."""
-    scene.cluster.cut(scene.victim, is_cut=True)
+    scene.cluster.isolate(scene.victim)
     await asyncio.sleep(8)
-    scene.cluster.cut(scene.victim, is_cut=False)
+    scene.cluster.processes.heal()
 
 
 async def _outage_after_release(scene: Scene) -> None:
@@ -97,9 +97,9 @@ async def _rolling_edit(scene: Scene) -> None:
 
 async def _maintenance(scene: Scene) -> None:
     """An operator stops a node in order, for longer than the healer waits for a dead one."""
-    await scene.cluster.stop(scene.victim)
+    await asyncio.to_thread(scene.cluster.processes[scene.victim].stop)
     await asyncio.sleep(20)
-    scene.cluster.start(scene.victim)
+    scene.cluster.start_again(scene.victim)
 
 
 async def _batch_of_files(scene: Scene) -> None:
@@ -115,16 +115,16 @@ async def _long_task(scene: Scene) -> None:
 async def _damaged_leftover(scene: Scene) -> None:
     """A holder of the stream restarts beside a damaged file that an operator has left in its data directory."""
     (scene.cluster.folder / f"{scene.victim}.data" / "streams.db.bak").write_bytes(os.urandom(8192))
-    await scene.cluster.stop(scene.victim)
-    scene.cluster.start(scene.victim)
+    await asyncio.to_thread(scene.cluster.processes[scene.victim].stop)
+    scene.cluster.start_again(scene.victim)
 
 
 async def _one_link(scene: Scene) -> None:
     """Two living nodes cannot reach each other."""
     other = [name for name in NAMES if name != scene.victim][-1]
-    scene.cluster.cut(scene.victim, other, is_cut=True)
+    scene.cluster.processes.cut([scene.victim], [other])
     await asyncio.sleep(25)
-    scene.cluster.cut(scene.victim, other, is_cut=False)
+    scene.cluster.processes.heal()
 
 
 async def _outage_after_unread_path(scene: Scene) -> None:

@@ -13,8 +13,7 @@ from typing import Any, Final
 
 import fdn
 from fdn.sync import Client
-from fdn.testing import NodeProcess, ProcessCluster, eventually
-from fdn.testing.node_process import LaunchPlan
+from fdn.testing import ProcessCluster, eventually
 from tools.runs import say
 
 __all__ = ("KeyRotation",)
@@ -40,32 +39,26 @@ class KeyRotation:
 
     def __init__(self, cluster: ProcessCluster) -> None:
         self._cluster = cluster
-        self._nodes: list[NodeProcess] = []
         self._rounds = 0
         self._failures: list[str] = []
 
     def run(self) -> dict[str, Any]:
         """Return the number of the client's answered rounds, and its failures."""
-        try:
-            self._start()
-            first_keys = self._public_keys()
-            with self._traffic():
-                with self._rotating("ops"):
-                    pass  # the operator's key file is in place already
-                self._command("keys rotate-storage")
-                for node in self._nodes:
-                    with self._rotating(node.name):
-                        self._hand_out(node.name)
-                        node.restart()
-                        self._settle()
-            with contextlib.ExitStack() as restarted, self._rotating("web"):
-                self._hand_out("web", "authorized")
-                restarted.enter_context(self._traffic())
-            assert first_keys.isdisjoint(self._public_keys()), "a first key is still authorised"
-        finally:
-            for node in self._nodes:
-                if node.runs:
-                    node.kill()
+        self._start()
+        first_keys = self._public_keys()
+        with self._traffic():
+            with self._rotating("ops"):
+                pass  # the operator's key file is in place already
+            self._command("keys rotate-storage")
+            for node in self._cluster.nodes:
+                with self._rotating(node.name):
+                    self._hand_out(node.name)
+                    node.restart()
+                    self._settle()
+        with contextlib.ExitStack() as restarted, self._rotating("web"):
+            self._hand_out("web", "authorized")
+            restarted.enter_context(self._traffic())
+        assert first_keys.isdisjoint(self._public_keys()), "a first key is still authorised"
         return {"rounds": self._rounds, "failures": self._failures}
 
     def _start(self) -> None:
@@ -79,16 +72,7 @@ class KeyRotation:
         self._hand_out("web", "authorized")
         for name in _NODES:
             self._hand_out(name, "authorized")
-            plan = LaunchPlan(
-                folder=cluster.folder,
-                environment=dict(cluster.environment),
-                cluster=cluster.name,
-                bind="tcp://127.0.0.1:0",
-                app="vault:app",
-                arguments=("--key-file", f"{name}/{name}.key", "--expect", "3"),
-            )
-            self._nodes.append(NodeProcess(name, plan, lambda _: self._endpoints()))
-            self._nodes[-1].start()
+            cluster.start(1, "--key-file", f"{name}/{name}.key", "--expect", "3", app="vault:app", names=[name])
         cluster.environment |= {"FDN_KEY_FILE": "keys/ops.key", "FDN_CLUSTER": cluster.name}
         self._settle()
         self._command("config set vault.token=hush --timeout 30s")
@@ -139,7 +123,7 @@ class KeyRotation:
         return Client(*self._endpoints(), cluster=self._cluster.name, timeout=20, key_file=path)
 
     def _endpoints(self) -> list[str]:
-        return [it.endpoint for it in self._nodes if it.runs]
+        return [it.endpoint for it in self._cluster.nodes if it.runs]
 
     def _hand_out(self, name: str, *more: str) -> None:
         """Copy a key, and further files of the operator's folder, to the machine of `name`."""

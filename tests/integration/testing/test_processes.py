@@ -30,6 +30,12 @@ def shout() -> None:
 """
 
 
+def test_a_supervised_node_is_started_through_its_supervisor(cluster: ProcessCluster) -> None:
+    (cluster.folder / "loud.py").write_text(LOUD)
+    (node,) = cluster(1, "--supervise", app="loud:app")
+    assert psutil.Process(node.members()["n1"]["pid"]).ppid() == node.pid
+
+
 @pytest.mark.long
 def test_a_node_stops_and_starts_again(cluster: ProcessCluster) -> None:
     one, two = cluster(2, app=APP)
