@@ -151,6 +151,6 @@ if __name__ == "__main__":
     if found := list(violations(Path("fdn"))):
         sys.exit(
             "\n".join(
-                [*found, "Use the port or fdn.system_requests.retry.with_retries; see docs/explanation/requests.md."]
+                [*found, "Use the port or fdn.system_requests.retry.with_retries; see CONTRIBUTING.md."]
             )
         )

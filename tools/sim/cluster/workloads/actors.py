@@ -138,7 +138,7 @@ class Actors(Workload):
         await asyncio.gather(*(action(process, rng.choice(self._keys)) for action in actions))
 
     def _refusals(self) -> tuple[type[Exception], ...]:
-        """reference/actors.md: `NotFound` means that no node has the class, and that it has no stored actor."""
+        """how-to/actors.md: `NotFound` means that no node has the class, and that it has no stored actor."""
         return () if self._stored else (fdn.NotFound,)
 
     async def _change(self, process: Process, key: str) -> _Change:

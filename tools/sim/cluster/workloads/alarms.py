@@ -115,7 +115,7 @@ class Alarms(Workload):
             await self.world.ask(process, f"actor.disarm {key} {name}", call, self._refusals())
 
     def _refusals(self) -> tuple[type[Exception], ...]:
-        """reference/actors.md: `NotFound` means that no node has the class, and that it has no stored actor."""
+        """how-to/actors.md: `NotFound` means that no node has the class, and that it has no stored actor."""
         return () if any(it.outcome is Outcome.OK for it in self._alarms.values()) else (fdn.NotFound,)
 
     async def _arm(self, process: Process, key: str, name: str, after_s: float) -> _Alarm:

@@ -1,6 +1,6 @@
 """The workload of backups: each must be a consistent snapshot of keys, streams, tasks and actors.
 
-The promise is that of docs/reference/backups.md. `fdn backup` and `fdn restore` have no Python form, so this workload
+The promise is that of docs/how-to/backup.md. `fdn backup` and `fdn restore` have no Python form, so this workload
 sends the system requests of those commands.
 """
 

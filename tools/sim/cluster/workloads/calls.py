@@ -18,7 +18,7 @@ from tools.sim.history import Outcome
 
 __all__ = ("Calls",)
 
-# A node answers NotFound for a service that only unreachable nodes offer (docs/reference/clients.md).
+# A node answers NotFound for a service that only unreachable nodes offer (docs/how-to/call-from-a-script.md).
 _EXPECTED = (fdn.NotFound,)
 # A client waits this much longer than its timeout for the node's own error.
 _GRACE_S = 1.0

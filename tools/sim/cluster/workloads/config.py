@@ -130,7 +130,7 @@ class Config(Workload):
         if process.is_alive:
             self._snapshots[process].append((self.world.now, snapshot))
             is_over = self.world.now > self._override_ends.get(snapshot.limit, self.world.now)
-            # reference/live-configuration.md: a paused process ends it a moment after it resumes.
+            # how-to/live-configuration.md: a paused process ends it a moment after it resumes.
             is_over &= not was_hit(self.world, process, ("pause",), self.world.now - _RESUME_S)
             self.world.require(not is_over, "config: an override outlasted its time", f"{process.id}: {snapshot}")
         return snapshot

@@ -1,4 +1,4 @@
-"""The workload of lookups: a node may reply "not found" only if it can know (docs/explanation/identity.md)."""
+"""The workload of lookups: a node may reply "not found" only if it can know (docs/how-to/start-consensus.md)."""
 
 import asyncio
 from collections.abc import Awaitable

@@ -111,7 +111,7 @@ class Orders(Workload):
         return answer.outcome
 
     def _has_lost_its_nodes(self, id: str) -> bool:
-        """reference/tasks.md: a suspect fails if its node dies. The suspect has begun its run by then."""
+        """how-to/background-tasks.md: a suspect fails if its node dies. The suspect has begun its run by then."""
         world = self.world
         runs = self._runs.by_id[id]
         is_gone = runs and runs[-1].ended_at <= world.now

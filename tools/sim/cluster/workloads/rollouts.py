@@ -12,7 +12,7 @@ __all__ = ("Rollouts",)
 
 
 class Rollouts(Drills):
-    """One state node leads a task. The promises are those of docs/reference/upgrades.md and tasks.md."""
+    """One state node leads a task. The promises are those of docs/how-to/upgrade.md."""
 
     NAME = "rollouts"
     DRILLS = ("youngest_node_goes", "worker_returns_from_an_image")

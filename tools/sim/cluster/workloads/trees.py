@@ -1,6 +1,6 @@
 """Supervision trees across nodes: restarts by strategy, fencing tokens, scaling, monitors and the stop.
 
-The promises are those of docs/how-to/supervision.md and docs/reference/supervision.md.
+The promises are those of docs/how-to/supervision.md.
 """
 
 import asyncio
