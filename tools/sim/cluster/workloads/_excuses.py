@@ -122,7 +122,7 @@ def deaths_since(world: World, since: float, *, among: Collection[Process]) -> i
 
 
 def may_be_blamed(world: World, since: float, error: object) -> bool:
-    """how-to/background-tasks.md: a task fails, with an error that says so, after four deaths in a row soon after its start."""
+    """By the manual, a task fails, with an error that says so, after four deaths in a row soon after its start."""
     return " crashed in " in str(error) and deaths_since(world, since, among=nodes_of(world)) >= TASK_CRASHES_MAX
 
 

@@ -275,7 +275,7 @@ class Tasks(Workload):
         if not job.may_be_cancelled and not may_be_cut_off(world, job.asked_at, ended_at, among=nodes_of(world)):
             ends = [it for it in world.processes if it.kind != "client" and job.asked_at - 15 <= (it.ended_at or -1e9)]
             deaths = sum((it.ended_at or 0) <= ended_at for it in ends)
-            # how-to/background-tasks.md: a node that returns with an older copy of its directory may seem to have paused.
+            # A node that returns with an older copy of its directory may seem to have paused.
             crashed = [it for it in runs if not it.end and not was_hit(world, it.process, ("older_copy",), it.began_at)]
             is_true = len(crashed) <= info.crashes <= deaths
             world.require(is_true, "tasks: the count of crashes is untrue", (job, info.crashes, runs))
@@ -318,7 +318,7 @@ class Tasks(Workload):
                 self.world.require(has_ended, "tasks: a key's tasks ran out of order", (held[one], held[other]))
 
     def _judge_rate(self, runs: list[Run], infos: list[fdn.TaskInfo]) -> None:
-        gap_s = _RATE_GAP_S - 0.1  # how-to/background-tasks.md: after an outage, a tenth of a second's share starts at once
+        gap_s = _RATE_GAP_S - 0.1  # after an outage, a tenth of a second's share starts at once
         for former, run in itertools.pairwise(runs):
             # A fault may delay a start that was granted.
             if is_calm(self.world, former.began_at, former.began_at, among=[former.process, *state_nodes(self.world)]):
