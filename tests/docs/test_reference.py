@@ -1,8 +1,10 @@
 """The reference pages are those that the code makes."""
 
+import re
 from pathlib import Path
 
 import fdn
+from fdn.services.alerts.settings import KINDS
 from fdn.settings import setting_fields
 from tests.docs.snippets import ROOT
 from tools.docs import reference
@@ -44,3 +46,12 @@ def test_everything_public_is_there():
         value = getattr(fdn, name)
         if isinstance(value, type) and issubclass(value, fdn.Error):
             assert f"## `{name}`\n" in pages[f"{reference.FOLDER}/errors.md"]
+
+
+def test_the_alert_settings_know_every_kind_of_problem():
+    page = (ROOT / reference.FOLDER / "problems.md").read_text(encoding="utf-8")
+    cells = re.findall(r"^\| (.+?) \|", page, re.MULTILINE)
+    assert sorted(kind for cell in cells for kind in re.findall(r"`(\w+)`", cell)) == sorted(KINDS)
+    sources = (path.read_text(encoding="utf-8") for path in (ROOT / "fdn").rglob("*.py"))
+    reported = {kind for text in sources for kind in re.findall(r'\b[Pp]roblem\(\s*kind="(\w+)"', text)}
+    assert reported - {*KINDS} == {"more"}  # counts the problems that a member's report has no room for

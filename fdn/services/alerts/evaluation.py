@@ -81,8 +81,7 @@ class AlertEvaluator:
         found = [
             finding_of(each, settings.worse_s if each.hold_s is None else each.hold_s)
             for each in problems
-            # the unreachable nodes raise their own alerts
-            if each.kind != "partition" and settings.alerts_for(each.kind, each.level)
+            if settings.alerts_for(each.kind, each.level)
         ]
         found += [each for findings, _ in self._results.values() for each in findings]
         ids = {each.id for each in problems}

@@ -11,11 +11,11 @@ __all__ = ("BUILTIN", "KINDS", "AlertSettings")
 # No rule may have one of these names.
 BUILTIN: Final = ("error_budget", "instance_worse", "node_gone", "service_gone", "resource_full", "consensus")
 
-# The kinds of problems that `docs/reference/problems.md` lists.
+# The kinds of problems that `docs/reference/problems.md` lists. A test holds both lists equal.
 KINDS: Final = (
     *BUILTIN,
     *("service_slow", "service_impaired", "service_missing", "retry_storm", "traffic_stopped", "hot_key"),
-    *("node_unwell", "crash_loop", "restart_loop", "node_flapping", "loop_stalls", "leader_changes"),
+    *("node_unwell", "partition", "crash_loop", "restart_loop", "node_flapping", "loop_stalls", "leader_changes"),
     *("backlog_filling", "link_degrading", "port_unreachable", "handler_stuck", "subscriber_slow"),
     *("group_behind", "group_without_consumer", "dead_letters"),
     *("subscription_stopped", "subscription_waiting", "subscription_starting"),
@@ -33,7 +33,7 @@ KINDS: Final = (
     *("model_load_failed", "model_load_slow", "model_run_slow", "model_fallback"),
     *("node_frozen", "config_drift", "healing_stopped", "healing_action", "worker_start_failed"),
     *("gateway_tokens", "backup_failed", "backup_old", "backup_dir_vanished", "restore_unfinished"),
-    *("output_failing", "alert_settings_differ"),
+    *("output_failing", "alert_settings_differ", "config_halted", "config_misfit", "setting_unusable"),
     *("restart_storm", "tree_failed", "child_without_node", "child_not_stopped", "child_loses_nodes"),
     *("actor_mailbox_full", "actor_state_full", "actor_state_unreadable", "actor_node_full", "actor_alarm_failing"),
     *("consensus_full", "keys_ignored", "key_expiring"),
@@ -64,7 +64,7 @@ class AlertSettings:
     # Command that receives each notification as JSON on standard input. It runs without a shell, as the node's user.
     command: str = ""
 
-    # Kinds of problems that raise an alert. A list with all six default kinds stands for every kind.
+    # Kinds of problems that raise an alert. A list with all six default kinds stands for all but "partition".
     builtin: tuple[str, ...] = BUILTIN
 
     # Kinds of problems that never raise an alert. The list of problems always has all kinds.
@@ -133,7 +133,9 @@ class AlertSettings:
 
     def alerts_for(self, kind: str, level: str) -> bool:
         """Return whether a problem of this kind and level raises an alert."""
-        is_selected = level != "notice" and (kind in self.builtin or set(BUILTIN) <= set(self.builtin))
+        # A partition must be named, because each of its unreachable nodes raises an alert already.
+        is_implied = kind != "partition" and set(BUILTIN) <= set(self.builtin)
+        is_selected = level != "notice" and (kind in self.builtin or is_implied)
         return kind not in self.quiet and (is_selected or kind in self.notices)
 
     def path_faults(self) -> dict[str, str]:

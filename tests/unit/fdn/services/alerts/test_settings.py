@@ -24,3 +24,8 @@ def test_the_default_alerts_for_every_kind_that_is_not_quiet():
     kinds = ("node_gone", "lock_held", "crash_loop")
     assert [section(quiet="lock_held").alerts_for(kind, "warning") for kind in kinds] == [True, False, True]
     assert [section(builtin="crash_loop").alerts_for(kind, "warning") for kind in kinds] == [False, False, True]
+
+
+def test_a_partition_alerts_only_if_a_setting_names_it():
+    sections = section(), section(quiet="partition"), section(builtin="partition"), section(notices="partition")
+    assert [it.alerts_for("partition", "critical") for it in sections] == [False, False, True, True]
