@@ -700,7 +700,7 @@ PARTS: Final = [
         record_bytes_max=4,
         settings=("http", "dns", "open_catalog"),
         routes={"/livez": "public", "/readyz": "public", "/sd": "public", "/v1/": "public"},
-        exports=("fdn.services.http.listener", "fdn.services.http.ports"),
+        exports=("fdn.services.http.error_status", "fdn.services.http.listener", "fdn.services.http.ports"),
     ),
     PartOf(
         "schema",

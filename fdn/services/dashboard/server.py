@@ -25,7 +25,8 @@ from fdn.services.dashboard.cluster_access import ClientSource, DashboardSource
 from fdn.services.dashboard.feed_registry import ACTIONS, browser_files
 from fdn.services.dashboard.feeds import FeedHub, as_error, merge_patch
 from fdn.services.dashboard.settings import DashboardSettings
-from fdn.services.http.listener import HttpListener, is_this_machine, status_of
+from fdn.services.http.error_status import status_of
+from fdn.services.http.listener import HttpListener, is_this_machine
 from fdn.services.http.ports import open_first_free
 from fdn.values.redaction import redacted
 

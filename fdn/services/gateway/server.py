@@ -1,4 +1,4 @@
-"""The gateway's HTTP server: authentication, origin checks, limits, status codes and server-sent events."""
+"""The gateway's HTTP server: authentication, origin checks, limits and server-sent events."""
 
 import asyncio
 import collections
@@ -13,7 +13,6 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
 from fdn.errors import BadRequest, Error, NotFound, Overloaded, Unreachable
-from fdn.metrics.error_share import is_handler_fault
 from fdn.scopes.background import as_future, cancel_all
 from fdn.scopes.tracing import trace
 from fdn.services.gateway.bodies import read_json, write_json
@@ -21,6 +20,7 @@ from fdn.services.gateway.operations import Events, GatewayOperations, GatewayRe
 from fdn.services.gateway.routes import KEY_CHARACTERS_MAX, GatewayRoute, find_route, read_query
 from fdn.services.gateway.settings import GatewaySettings
 from fdn.services.gateway.tokens import GatewayTokens
+from fdn.services.http.error_status import gateway_status_of
 from fdn.services.http.listener import HttpListener, is_this_machine
 
 if TYPE_CHECKING:
@@ -31,16 +31,6 @@ __all__ = ("GatewayServer",)
 _log = logging.getLogger(__name__)
 _HEARTBEAT_S: Final = 10.0
 _KEEPALIVE_S: Final = 30.0
-# the HTTP status for each `Error.wire_code`; any other code gives 500
-_STATUS: Final = {
-    **dict.fromkeys(("bad_request", "config"), 400),
-    "denied": 403,
-    "not_found": 404,
-    "conflict": 409,
-    "overloaded": 429,
-    **dict.fromkeys(("unreachable", "no_quorum", "not_leader", "cancelled"), 503),
-    **dict.fromkeys(("deadline_exceeded", "worker_timeout"), 504),
-}
 _PREFLIGHT: Final = {
     "Access-Control-Allow-Methods": "GET, POST, DELETE",
     "Access-Control-Allow-Headers": "Authorization, Content-Type, Idempotency-Key, traceparent, tracestate",
@@ -120,7 +110,7 @@ class GatewayServer:
         except _Refused as refusal:
             response = _failure(refusal.error, headers, refusal.status)
         except Error as error:
-            response = _failure(error, headers, _status_of(error))
+            response = _failure(error, headers, gateway_status_of(error))
         except ConnectionError:
             raise
         except Exception:
@@ -292,13 +282,6 @@ class GatewayServer:
             await cancel_all(next_event)
             await events.aclose()
         return response
-
-
-def _status_of(error: Error) -> int:
-    # A 404 would say that no handler has run, although the handler itself has missed something.
-    if isinstance(error, NotFound) and is_handler_fault(error):
-        return 500
-    return _STATUS.get(error.wire_code, 500)
 
 
 def _idempotency_key(request: web.BaseRequest, route: GatewayRoute) -> str:

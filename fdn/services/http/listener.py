@@ -10,18 +10,17 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from fdn.errors import Conflict, Error
+from fdn.errors import Conflict
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.resolver import addresses_of
 
-__all__ = ("HttpListener", "is_this_machine", "status_of")
+__all__ = ("HttpListener", "is_this_machine")
 
 _protocol_log = logging.getLogger(f"{__name__}.protocol")  # aiohttp logs each malformed request
 _protocol_log.setLevel(logging.CRITICAL)
 _CONNECTIONS_MAX: Final = 2048
 _FIRST_REQUEST_TIMEOUT_S: Final = 10.0  # a connection must send its first request within this time
 _LAST_REQUEST_S: Final = 0.05  # the time for the request of a connection that was accepted last
-_STATUS: Final = {"bad_request": 400, "denied": 403, "not_found": 404, "conflict": 409, "overloaded": 429}
 
 
 class HttpListener:
@@ -147,8 +146,3 @@ def is_this_machine(host: str) -> bool:
         return name == "localhost" or ipaddress.ip_address(name).is_loopback
     except ValueError:
         return False
-
-
-def status_of(error: Error) -> int:
-    """Return the HTTP status for an error."""
-    return _STATUS.get(error.wire_code, 503)

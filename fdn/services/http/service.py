@@ -28,7 +28,8 @@ from fdn.registry.service import Registry
 from fdn.scopes.background import cancel
 from fdn.services.http.catalog import Catalog, entry_of
 from fdn.services.http.consul import ConsulApi, ConsulQuery, ConsulRefusal
-from fdn.services.http.listener import HttpListener, is_this_machine, status_of
+from fdn.services.http.error_status import status_of
+from fdn.services.http.listener import HttpListener, is_this_machine
 from fdn.services.http.prometheus import target_groups
 from fdn.services.http.routes import HttpRoutes
 
