@@ -3,7 +3,6 @@
 import logging
 import random
 import zlib
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import ConfigError, Denied
@@ -24,8 +23,6 @@ if TYPE_CHECKING:
 __all__ = ("HttpDns",)
 
 _log = logging.getLogger(__name__)
-# The longest time for which a start fails `/readyz`. The generated startup probe kills a pod after 180 s.
-_STARTING_S_MAX: Final = 150.0
 _PROBES: Final = ("/livez", "/readyz")
 
 
@@ -70,9 +67,7 @@ class HttpDns(Part):
                 from fdn.services.http.service import HttpService
 
                 consul = ConsulApi(self._catalog, self._settings.cluster, node, node_id, address)
-                self._http = HttpService(
-                    self._registry, self._catalog, consul, kernel.is_ready, self._loop, kernel.load
-                )
+                self._http = HttpService(self._registry, self._catalog, consul, self._loop, kernel.load)
                 await open_first_free(self._http.open, self._settings.http)
                 _log.info("node %s answers HTTP at %s", node, self.http, extra={"node": node_id})
             if self._settings.dns:
@@ -103,33 +98,21 @@ class HttpDns(Part):
                 await service.close()
 
     async def handle_http(self, route: str, request: Any) -> Any:
-        """Serve one of this part's routes. `/readyz` fails while any problem marks the node as not ready."""
+        """Serve one of this part's routes."""
         assert self._http is not None
         if route not in _PROBES and not (
             self._http.is_loopback or self._settings.open_catalog or self._settings.insecure
         ):
             raise Denied("the catalog is closed beyond loopback", hint="set open_catalog = true to make it public")
         if route == "/readyz":
-            problems = (*await self.kernel.problems("data"), *await self.kernel.problems("control"))
-            sentences = (*self._start_obstacles(), *(each.sentence for each in problems if each.unready))
-            if reasons := "".join(f"not ready: {sentence}\n" for sentence in sentences):
-                from aiohttp import web
+            from fdn.services.http.readyz import readyz
 
-                return web.Response(status=503, text=reasons)
+            return await readyz(self.kernel, self._lags_behind_member)
         return await self._http.handle_http(route, request)
 
-    def _start_obstacles(self) -> Iterator[str]:
-        """Yield the reasons for which a new node must not replace an old one yet.
-
-        A lifespan may wait for nodes that discovery lists, or an orchestrator starts, only after this node is ready.
-        So a lifespan counts only once a member has shown that the apps can start in the present cluster.
-        """
-        kernel, view = self.kernel, self.kernel.view()
-        # A startup probe counts from the start of the process.
-        if kernel.node._import_s + self._loop.time() - kernel.started_at > _STARTING_S_MAX:
-            return
-        if not self._has_started and self._apps_digest in self.records(view).values():
-            yield "the apps are starting"
+    def _lags_behind_member(self) -> bool:
+        """Return whether this node has yet to start its apps, and a member has started the same apps."""
+        return not self._has_started and self._apps_digest in self.records(self.kernel.view()).values()
 
     def on_view(self, view: View) -> None:
         """Wake the blocking queries: the registry may have changed."""

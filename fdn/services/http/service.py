@@ -5,7 +5,7 @@
 | `/v1/...` | Consul's API (`fdn.services.http.consul`). `index` and `wait` make it a blocking query. |
 | `/sd` | Prometheus targets (`fdn.services.http.prometheus`), filtered by `?service=NAME` and `?match=EXPRESSION` |
 | `/livez` | 200 if the node's event loop runs |
-| `/readyz` | 200 if the node also takes new work |
+| `/readyz` | 200 if the node also takes new work (`fdn.services.http.readyz`) |
 
 The server runs on the user's event loop, so that a node whose loop is blocked fails its probes. Other parts declare
 further routes in `fdn.parts`.
@@ -62,7 +62,6 @@ class HttpService(HttpListener):
         registry: The registry of all instances.
         catalog: The instances that programs outside fdn can reach.
         consul: Parses and serves Consul's requests.
-        is_ready: Returns whether this node takes new work.
         loop: The event loop to run on.
         load: Returns the part that serves a route, by the part's name.
 
@@ -77,7 +76,6 @@ class HttpService(HttpListener):
         registry: Registry,
         catalog: Catalog,
         consul: ConsulApi,
-        is_ready: Callable[[], bool],
         loop: asyncio.AbstractEventLoop,
         load: Callable[[str], Awaitable[Any]],
     ) -> None:
@@ -87,7 +85,6 @@ class HttpService(HttpListener):
         self._registry = registry
         self._catalog = catalog
         self._consul = consul
-        self._is_ready = is_ready
         self._loop = loop
         self._changed = asyncio.Event()
         self._notify_timer: asyncio.TimerHandle | None = None
@@ -132,12 +129,10 @@ class HttpService(HttpListener):
             return web.Response(status=500, text="see the log of this node\n")
 
     async def handle_http(self, route: str, request: web.BaseRequest) -> Any:
-        """Serve the probes and the catalog."""
+        """Serve `/livez` and the catalog."""
         match route:
             case "/livez":
                 return web.Response(text="ok\n")
-            case "/readyz":
-                return web.Response(text="ok\n") if self._is_ready() else web.Response(status=503, text="not ready\n")
             case "/sd":
                 return target_groups(self._for_prometheus(request.query))
         query = {name: request.query.getall(name) for name in request.query}

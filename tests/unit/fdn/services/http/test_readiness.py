@@ -88,3 +88,24 @@ async def test_a_worker_is_not_ready_until_it_has_met_a_state_node(tmp_path):
 
 def test_the_digest_of_the_apps_leaves_the_offers_their_released_space():
     assert OFFERS_BYTES_MAX >= 65_121
+
+
+@virtual
+async def test_a_draining_node_is_live_but_not_ready():
+    app, released = fdn.App("shop"), asyncio.Event()
+
+    @app.service("slow")
+    async def slow():
+        await released.wait()
+
+    async with Cluster(1, app=app, http=HTTP) as cluster:
+        node = cluster[0]
+        assert await readiness(node) == 200
+        calling = asyncio.create_task(node.call("slow"))
+        await cluster.advance(0.1)
+        stopping = asyncio.create_task(node.stop())
+        await cluster.advance(0.1)
+        assert (await node._parts.get("http_dns").handle_http("/livez", None)).status == 200
+        assert await readiness(node) == 503
+        released.set()
+        await asyncio.gather(calling, stopping)

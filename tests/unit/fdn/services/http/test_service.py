@@ -35,7 +35,6 @@ class World:
 
     def __init__(self, registry: Registry, service: HttpService, session: aiohttp.ClientSession) -> None:
         self.registry, self.service, self._session = registry, service, session
-        self.is_ready = True
 
     async def get(self, path: str) -> tuple[int, Any, int]:
         """Status, answer, and index."""
@@ -58,7 +57,7 @@ async def world(*instances: Instance) -> AsyncIterator[World]:
     async def load(part):
         return service
 
-    service = HttpService(registry, catalog, consul, lambda: made.is_ready, loop, load)  # type: ignore[arg-type]
+    service = HttpService(registry, catalog, consul, loop, load)  # type: ignore[arg-type]
     await service.open(ANYWHERE)
     async with aiohttp.ClientSession() as session:
         made = World(registry, service, session)
@@ -116,17 +115,6 @@ def test_prometheus_service_discovery_lists_the_targets() -> None:
     run(main)
 
 
-def test_probes() -> None:
-    async def main() -> None:
-        async with world() as here:
-            assert (await here.get("/livez"))[0] == (await here.get("/readyz"))[0] == 200
-            here.is_ready = False
-            assert (await here.get("/livez"))[0] == 200
-            assert (await here.get("/readyz"))[0] == 503
-
-    run(main)
-
-
 def test_refused_requests_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with world(instance()) as here:
@@ -161,7 +149,7 @@ def test_a_port_that_is_taken_is_named() -> None:
     async def main() -> None:
         async with world() as here:
             taken = Endpoint.parse(here.service.address.replace("http", "tcp"))
-            other = HttpService(here.registry, None, None, bool, asyncio.get_running_loop(), None)  # type: ignore[arg-type]
+            other = HttpService(here.registry, None, None, asyncio.get_running_loop(), None)  # type: ignore[arg-type]
             with pytest.raises(Conflict, match=f"http = 127.0.0.1:{taken.port}: "):
                 await other.open(taken)
             await other.close()
