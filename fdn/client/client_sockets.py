@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Final, cast
 
 import zmq
 
-from fdn.client.addresses import host_name, is_remote
 from fdn.client.codec import LARGE_FRAME_BYTES
 from fdn.client.connection import (
     PROBE,
@@ -31,6 +30,7 @@ from fdn.client.connection import (
     SetAside,
 )
 from fdn.client.core import CancelJob, Core, Effect, StartJob
+from fdn.client.next_node import host_name, is_remote
 from fdn.errors import Denied, Error, Unreachable
 from fdn.transports.descriptors import require_descriptors
 

@@ -32,7 +32,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from fdn.client import dial_errors
-from fdn.client.addresses import SeedAddresses, usual_endpoint
 from fdn.client.chunks import BULK
 from fdn.client.client_link import MOVED, ClientLink
 from fdn.client.client_send_queue import QueuedEnvelope
@@ -47,6 +46,7 @@ from fdn.client.handshake import (
     version_mismatch,
 )
 from fdn.client.known_cluster import KnownCluster
+from fdn.client.next_node import SeedAddresses, usual_endpoint
 from fdn.client.signals import Signal
 from fdn.errors import ConfigError, Denied, Error, Unreachable
 

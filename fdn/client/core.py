@@ -21,7 +21,6 @@ the core.
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.client.addresses import SeedAddresses
 from fdn.client.bodies import Body
 from fdn.client.client_link import MOVED, ClientLink
 from fdn.client.client_send_queue import QueuedEnvelope
@@ -30,6 +29,7 @@ from fdn.client.connection import ClientConnection, ConnectionEffect, Connection
 from fdn.client.core_jobs import TO_CALLER, CoreJobs, refuse
 from fdn.client.core_notices import CLOSED, TOO_SLOW, UNSUBSCRIBED, CoreNotices
 from fdn.client.moves import ClientMoves
+from fdn.client.next_node import SeedAddresses
 from fdn.client.overload_throttle import OverloadThrottle
 from fdn.client.partition_failover import PartitionFailover
 from fdn.client.pending import Confirmation, Pending, ReplyStream

@@ -3,8 +3,8 @@
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from fdn.client.addresses import host_name
 from fdn.client.client_link import ClientLink
+from fdn.client.next_node import host_name
 from fdn.errors import Error, Unreachable
 
 __all__ = ("FAR_S", "advertised", "blames_address", "combined", "names_cause", "silence", "timed_out", "unresolved")

@@ -19,11 +19,11 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
-from fdn.client.addresses import usable_endpoint
 from fdn.client.awaitables import resolved
 from fdn.client.client_operations import ClientOperations, Steps
 from fdn.client.codec import Meta
 from fdn.client.core import Core
+from fdn.client.next_node import usable_endpoint
 from fdn.client.pending import Pending
 from fdn.errors import Error, NotFound, Unreachable
 from fdn.values.durations import Duration

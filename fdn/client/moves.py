@@ -11,10 +11,10 @@ The client leaves a live node in three ways:
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.client.addresses import usable_endpoint
 from fdn.client.bodies import plain_or_none
 from fdn.client.codec import encode
 from fdn.client.connection import Phase
+from fdn.client.next_node import usable_endpoint
 from fdn.client.pending import Pending
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ Wire format: `docs/spec/0001-wire.md`, section 5, "Wedged nodes".
 
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from fdn.client.addresses import usable_endpoint
+from fdn.client.next_node import usable_endpoint
 from fdn.client.pending import Pending, ReplyStream
 
 if TYPE_CHECKING:

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from fdn.client.addresses import SeedAddresses
 from fdn.client.client_sockets import _missing_route
+from fdn.client.next_node import SeedAddresses
 
 
 def row(endpoint: str, **changes: Any) -> dict[str, Any]:

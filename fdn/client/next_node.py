@@ -1,6 +1,7 @@
-"""The addresses that a client dials: its seeds, and the members that its node has reported.
+"""Chooses a client's next node, among its seeds and the members that its node has reported.
 
 A *round* is one connection attempt at each known address. The client backs off between failed rounds.
+`fdn.client.connection` and `fdn.client.moves` decide when the client leaves its node.
 """
 
 from collections.abc import Callable, Sequence
