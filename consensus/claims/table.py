@@ -19,6 +19,7 @@ from typing import Final
 
 import msgspec
 
+from fdn.consensus.claims.fencing_tokens import delayed_token, is_valid_token
 from fdn.consensus.claims.operations import (
     UNSEEN,
     AddClaim,
@@ -98,7 +99,7 @@ class ClaimTable:
     def holds(self, kind: ClaimKind, name: str, token: int) -> bool:
         """Return whether a claim holds the primitive with this token."""
         queue = self._queues.get((kind, name))
-        return queue is not None and token > 0 and any(claim.token == token for claim in queue.holders)
+        return queue is not None and is_valid_token(token, queue.holders)
 
     def apply(self, operation: ClaimOperation, index: int, session: int) -> Claim | int | None:
         """Apply an operation, and return the result that the operation's class documents.
@@ -134,9 +135,8 @@ class ClaimTable:
                 claim = queue.find(number)
                 assert claim is not None
                 settled.setdefault((queue.kind, queue.name), []).append(number)
-                # A nonzero token means held. The negated token keeps the claim in place, but no longer passes `holds`.
                 if successor and claim.token and queue.kind in _LOCK_DELAY_KINDS:
-                    queue.replace(msgspec.structs.replace(claim, session=successor, token=-abs(claim.token)))
+                    queue.replace(msgspec.structs.replace(claim, session=successor, token=delayed_token(claim.token)))
                     self._owned.setdefault(successor, {})[number] = queue
                 else:
                     self._remove(queue, claim)

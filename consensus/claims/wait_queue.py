@@ -1,7 +1,7 @@
 """The wait queue of one lock, semaphore, election, barrier or job queue: its holders, waiters and admission rule.
 
-A claim is one holder or waiter, and its number is the log index of its request. Its fencing token is 0 while it waits,
-and negative during a lock delay, when the holder's session has ended and the claim still blocks the waiters.
+A claim is one holder or waiter, and its number is the log index of its request. Its admission gives it a
+token, by the rules of `fdn.consensus.claims.fencing_tokens`.
 
 Waiters are admitted strictly in queue order, so a first waiter that must wait blocks all others:
 
@@ -17,6 +17,7 @@ import bisect
 
 import msgspec
 
+from fdn.consensus.claims.fencing_tokens import issue_token
 from fdn.consensus.claims.operations import UNSEEN, Claim, ClaimKind, Item
 
 __all__ = ("ClaimQueue",)
@@ -106,7 +107,7 @@ class ClaimQueue(msgspec.Struct, array_like=True):
             if claim.number in absent:
                 place += 1
             elif self._can_admit(claim):
-                admitted.append(self._admit_at(place, self._token_for(claim, index)))
+                admitted.append(self._admit_at(place, issue_token(claim, self.kind, self.holders, self.token, index)))
             else:
                 break
         return admitted
@@ -121,16 +122,6 @@ class ClaimQueue(msgspec.Struct, array_like=True):
                 return sum(holder.permits for holder in self.holders) + claim.permits <= self.size
             case _:
                 return not self.holders or (claim.shared and self.holders[0].shared)
-
-    def _token_for(self, claim: Claim, index: int) -> int:
-        """Return a waiter's fencing token. It exceeds those of earlier commands, unless readers share it."""
-        if self.kind is ClaimKind.BARRIER:
-            return index
-        if claim.shared and self.holders:
-            return abs(self.holders[0].token)  # no conflicting holder came in between
-        # The claim's number is too low if a higher token was issued while it waited, as when a `first` claim overtook
-        # it. The current log index then serves, for every further claim that this command admits too.
-        return claim.number if claim.number > self.token else index
 
     def _admit_at(self, place: int, token: int) -> Claim:
         item = None
