@@ -324,7 +324,7 @@ class _RemoteSet:
         return Authorized.parse(send_request(self._client, "fdn.keys.get", FOR_CHANGE if for_change else OF_CLUSTER))
 
     def put(self, wanted: Authorized) -> int:
-        from fdn.keys.authorized_replication import undoing_error
+        from fdn.keys.revoked_keys import undoing_error
 
         # The node would end the connection before its reply.
         if (key_file := self._client.key_file) and not wanted.owner(read_key(key_file).entry.key):

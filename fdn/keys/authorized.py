@@ -4,9 +4,8 @@
     client shop 03ab... until 2027-01-31T12:00:00Z
     allow shop call billing.>      see `fdn.keys.rules`
 
-A name has several keys during a key rotation. A *revocation* takes access away: it removes a key or an allow rule, or
-adds a deny rule. Its line names it. A copy of the set lists its unpushed revocations in comments, so that another copy
-of the same revision cannot undo them.
+A name has several keys during a key rotation. Comments list the *revocations* that a copy of the set has not pushed
+yet: see `fdn.keys.revoked_keys`.
 
 This module is pure: `fdn.keys.key_files` reads and writes the file.
 """
@@ -21,7 +20,7 @@ from fdn.keys.rule_validation import corrections, rule_doubt, rule_error
 from fdn.keys.rules import EVERYTHING, Rule, Rules, split_comment
 from fdn.values.text import check_encoding, unquote
 
-__all__ = ("ROLES", "Authorized", "AuthorizedKey", "Line", "described", "differences", "utc")
+__all__ = ("ROLES", "Authorized", "AuthorizedKey", "Line", "described", "differences", "is_denial", "utc")
 
 ROLES: Final = ("node", "client")
 _NAME: Final = re.compile(r"[a-z0-9._-]{1,64}")
@@ -213,33 +212,14 @@ class Authorized:
             entries=dict.fromkeys((*entries, *(it for it in added if isinstance(it, AuthorizedKey)))),
             revision=self.revision,
             rules=dict.fromkeys((*rules, *(it for it in added if isinstance(it, Rule)))),
-            unpushed=(*self.unpushed, *filter(_is_denial, added), *(it for it in removed if not _is_denial(it))),
+            unpushed=(*self.unpushed, *filter(is_denial, added), *(it for it in removed if not is_denial(it))),
         )
 
     def obeys(self, revocation: Line) -> bool:
         """Return whether a revocation is in force in this set."""
         if isinstance(revocation, AuthorizedKey):
             return revocation.key not in self._by_key
-        return (revocation in self._rule_set) == _is_denial(revocation)
-
-    def revocations(self, earlier: "Authorized | None" = None) -> list[Line]:
-        """Return the unpushed revocations in force, and all others that lead from an `earlier` set to this set."""
-        lines = [*self.unpushed]
-        if earlier is not None:
-            candidates: list[Line] = [*earlier.entries, *earlier.rules.all, *self.rules.all]
-            lines += [it for it in candidates if not earlier.obeys(it)]
-        return [it for it in dict.fromkeys(lines) if self.obeys(it)]
-
-    def undone(self, revocations: Iterable[Line]) -> list[Line]:
-        """Return those of another copy's revocations that this set neither obeys nor has taken back."""
-        known = set(self.unpushed)
-        return [it for it in revocations if it not in known and not self.obeys(it)]
-
-    def keeping(self, revocations: Iterable[Line]) -> "Authorized":
-        """Return this set with the revocations that it would undo; the same object if there are none."""
-        if not (undone := self.undone(revocations)):
-            return self
-        return self.changed([it for it in undone if _is_denial(it)], [it for it in undone if not _is_denial(it)])
+        return (revocation in self._rule_set) == is_denial(revocation)
 
     def is_related(self, other: "Authorized") -> bool:
         """Return whether two sets share a key. Otherwise they belong to different clusters."""
@@ -300,12 +280,13 @@ def utc(at: float) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(at))
 
 
-def _is_denial(line: Line) -> bool:
+def is_denial(line: Line) -> bool:
+    """Return whether a line is a deny rule."""
     return isinstance(line, Rule) and line.effect == "deny"
 
 
 def _wording(revocation: Line) -> str:
-    return "added" if _is_denial(revocation) else "revoked"
+    return "added" if is_denial(revocation) else "revoked"
 
 
 def _read_unpushed(text: str) -> list[Line]:

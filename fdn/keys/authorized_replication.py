@@ -14,12 +14,13 @@ The watch starts only once the Raft group exists for another reason, so that the
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest, Conflict, Error
-from fdn.keys.authorized import Authorized, Line, described, differences
+from fdn.keys.authorized import Authorized, Line, differences
 from fdn.keys.keyring import Keyring
+from fdn.keys.revoked_keys import describe_undone, keeping, revocations_by_member, revocations_in, undoing_error
 from fdn.scopes.background import cancel, start_task
 from fdn.transports.offload import offload
 from fdn.values.text import first_names
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from fdn.coordination.key_value.metadata_store import MetadataStore, StoredEntry
     from fdn.runtime.membership.view import Member
 
-__all__ = ("FOR_CHANGE", "KEY", "OF_CLUSTER", "AuthorizedSetReplicator", "changes_authorized_set", "undoing_error")
+__all__ = ("FOR_CHANGE", "KEY", "OF_CLUSTER", "AuthorizedSetReplicator", "changes_authorized_set")
 
 _log = logging.getLogger(__name__)
 KEY: Final = "fdn/authorized"
@@ -62,14 +63,6 @@ def changes_authorized_set(request: str, payload: Any) -> bool:
 def _touches_reserved_key(operation: Mapping[str, Any]) -> bool:
     key = str(operation.get("key", ""))
     return key.startswith(_RESERVED) or (bool(operation.get("prefix")) and _RESERVED.startswith(key))
-
-
-def undoing_error(revocations: Sequence[str]) -> Conflict:
-    """Return the error for a push that would undo the described revocations."""
-    return Conflict(
-        f"this set would undo revocations that are in force: {first_names(revocations, _NAMES_SHOWN)}",
-        hint="fetch them with `fdn keys pull`, and make your change again",
-    )
 
 
 class AuthorizedSetReplicator:
@@ -130,9 +123,9 @@ class AuthorizedSetReplicator:
         revocations = self._revocations(stored, in_force)
         own = self._own_set()
         newest = stored if stored is not None and stored.revision > own.revision else own
-        kept = newest.keeping(revocations)
+        kept = keeping(newest, revocations)
         if payload == FOR_CHANGE and stored is None:
-            _check_same(kept, {name: it.keeping(revocations) for name, it in in_force.items()})
+            _check_same(kept, {name: keeping(it, revocations) for name, it in in_force.items()})
         # A push of the result must show that its author has seen each revocation, also to take one back.
         return str(Authorized(kept.entries, kept.revision, kept.rules.all, (*kept.unpushed, *revocations)))
 
@@ -160,7 +153,7 @@ class AuthorizedSetReplicator:
             self._require_disk()
         stored = None if entry.value is None else Authorized.parse(entry.value.decode())
         newest = max(stored.revision if stored else 0, self._keyring.authorized.revision)
-        if not may_undo and (undone := self._undone(wanted, stored, in_force)):
+        if not may_undo and (undone := describe_undone(wanted, self._revocations(stored, in_force))):
             raise undoing_error(undone)
         agreed = Authorized(wanted.entries, max(newest, highest) + 1, wanted.rules.all)
         # `replace` returns 0 if the entry has changed since it was read.
@@ -179,7 +172,9 @@ class AuthorizedSetReplicator:
             BadRequest: The text is invalid.
             NoQuorum: The stored set cannot be read now.
         """
-        return self._undone(_parse_pushed(text), await self._read_stored(), await self._sets_in_force(self._members()))
+        wanted = _parse_pushed(text)
+        stored = await self._read_stored()
+        return describe_undone(wanted, self._revocations(stored, await self._sets_in_force(self._members())))
 
     async def catch_up(self) -> None:
         """Adopt the stored set if a member has a higher revision. Without a majority, leave that to the watch."""
@@ -216,22 +211,13 @@ class AuthorizedSetReplicator:
         own = self._keyring.authorized
         if own.revision != self._at_start.revision:
             return own
-        return Authorized(own.entries, own.revision, own.rules.all, (*own.unpushed, *own.revocations(self._at_start)))
+        return Authorized(
+            own.entries, own.revision, own.rules.all, (*own.unpushed, *revocations_in(own, self._at_start))
+        )
 
     def _revocations(self, stored: Authorized | None, in_force: Mapping[str, Authorized]) -> dict[Line, list[str]]:
-        """Return each unpushed revocation, with the names of the members on which it is in force."""
-        names: dict[Line, list[str]] = {}
-        for name, theirs in in_force.items():
-            if theirs.revision >= (stored or self._keyring.authorized).revision:  # a lower revision only lags behind
-                for revocation in theirs.revocations(stored):
-                    names.setdefault(revocation, []).append(name)
-        return names
-
-    def _undone(self, wanted: Authorized, stored: Authorized | None, in_force: Mapping[str, Authorized]) -> list[str]:
-        names = self._revocations(stored, in_force)
-        undone = wanted.undone(names)
-        places = (first_names(sorted(names[it]), _NAMES_SHOWN) for it in undone)
-        return [f"{text} (on {place})" for text, place in zip(described(undone), places, strict=True)]
+        revision = (stored or self._keyring.authorized).revision  # a member with a lower revision only lags behind
+        return revocations_by_member({name: it for name, it in in_force.items() if it.revision >= revision}, stored)
 
     def _may_fetch(self) -> bool:
         """Return whether the rules let this node read a member's set. A member logs and audits a refusal."""

@@ -21,6 +21,7 @@ from typing import Final, NamedTuple, Protocol
 from fdn.consensus.storage.files import sync
 from fdn.errors import BadRequest, ConfigError, Conflict, NotFound
 from fdn.keys.authorized import Authorized, AuthorizedKey, Line, described
+from fdn.keys.revoked_keys import keeping, revocations_in
 from fdn.keys.rules import Rule, split_comment
 from fdn.values.text import first_names
 from fdn.values.text_files import decode, user_path
@@ -389,7 +390,7 @@ class KeyFolder:
             theirs = cluster.get()
             # A line that an older folder lacks may be new, so only its comments tell its revocations.
             is_current = own.revision >= theirs.revision and own.is_related(theirs)
-            if undone := [it for it in own.revocations(theirs if is_current else None) if not theirs.obeys(it)]:
+            if undone := [it for it in revocations_in(own, theirs if is_current else None) if not theirs.obeys(it)]:
                 remedy = "run `fdn keys push` first" if is_current else "repeat each with `fdn keys` or `fdn acl`"
                 raise Conflict(
                     f"this pull would drop unpushed revocations: {first_names(described(undone), _LINES_SHOWN)}",
@@ -415,7 +416,7 @@ class KeyFolder:
                     attempts_left -= 1
                     if not attempts_left:
                         raise
-            unpushed = (it for it in copy.revocations() if not wanted.obeys(it))
+            unpushed = (it for it in revocations_in(copy) if not wanted.obeys(it))
             self._write_copy(Authorized(copy.entries, revision, copy.rules.all, unpushed))
             return change
 
@@ -427,9 +428,9 @@ class KeyFolder:
                 hint="the cluster has lost changes: run `fdn keys push` first",
             )
         if own.revision == theirs.revision:
-            copy = own.keeping(theirs.revocations())
+            copy = keeping(own, revocations_in(theirs))
         else:  # an outdated folder becomes a copy of the cluster's set
-            copy = theirs.keeping(own.revocations())
+            copy = keeping(theirs, revocations_in(own))
         entries = {it.key: it for it in (*theirs.entries, *copy.entries)}
         change = plan([*entries.values()], [*dict.fromkeys((*theirs.rules.all, *copy.rules.all))])
         return change, self._changed(theirs, change), self._changed(copy, change)

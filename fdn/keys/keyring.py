@@ -37,6 +37,7 @@ from fdn.keys.authorized import Authorized, AuthorizedKey, described, difference
 from fdn.keys.failed_handshakes import FailedHandshakes
 from fdn.keys.key_files import AUTHORIZED, read_authorized, read_key, write_authorized
 from fdn.keys.log_suppression import PeerLogSuppressor
+from fdn.keys.revoked_keys import keeping, revocations_in, undone_by
 from fdn.transports.keys import OTHER_KEY
 from fdn.transports.offload import offload
 from fdn.transports.wire.handshake import Role
@@ -293,14 +294,14 @@ class Keyring:
 
     def _keep_revocations(self, file: Authorized, former: Authorized) -> Authorized:
         """Return the key folder's set with the unpushed revocations of a former copy of the same revision."""
-        if file.revision != former.revision or not (undone := file.undone(former.revocations())):
+        if file.revision != former.revision or not (undone := undone_by(file, revocations_in(former))):
             return file
         _log.error(
             "%s is an old copy, and these revocations stay in force: %s; `fdn keys` and `fdn acl` take them back",
             self._folder / AUTHORIZED,
             "; ".join(described(undone[:_CHANGES_SHOWN_MAX])),
         )
-        return file.keeping(undone)
+        return keeping(file, undone)
 
     def _newest(self, beside_key: Authorized) -> Authorized:
         """Return the set in `data_dir` if it is a later revision of the key folder's set, and otherwise that set."""
