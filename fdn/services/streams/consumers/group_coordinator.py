@@ -25,9 +25,10 @@ from fdn.errors import Error, NotFound, NotLeader, Overloaded, Unreachable
 from fdn.scopes.background import cancel, start_task
 from fdn.services.log.long_polls import LONG_POLL_S
 from fdn.services.log.records import StoredEvent
+from fdn.services.streams.consumers.dead_letters import DeadLetter, DeadLetters
 from fdn.services.streams.consumers.durable_group import DurableGroup, PassedRange, UnackedEvent
 from fdn.services.streams.consumers.event import has_field, order_key
-from fdn.services.streams.consumers.group_store import DeadLetter, GroupStore
+from fdn.services.streams.consumers.group_store import GroupStore
 from fdn.services.streams.consumers.requests import POLL_S, PulledEvents, PullEvents, SettleEvents
 from fdn.services.streams.consumers.settings import ConsumerSettings
 from fdn.services.streams.consumers.tail import StreamTail
@@ -101,7 +102,8 @@ class GroupCoordinator:
         self._warned_at: dict[str, float] = {}
         # the sequence number and wall time of the oldest unfinished event
         self._oldest_event: tuple[int, float] | None = None
-        self._are_dead_letters_full = self._is_closed = self._is_removed = False
+        self.dead_letters = DeadLetters(name, group, store)
+        self._is_closed = self._is_removed = False
         self._heartbeat_timer: asyncio.TimerHandle | None = None
         self._backoff_timer: asyncio.TimerHandle | None = None
         self._serving: asyncio.Task[None] | None = None
@@ -179,7 +181,7 @@ class GroupCoordinator:
     def is_finished(self) -> bool:
         """Whether the group has no unread event, unacknowledged event or dead letter."""
         self._follow_tail()
-        return not self._has_unread and not self.group.unacked and not self.dead_sequences()
+        return not self._has_unread and not self.group.unacked and not self.dead_letters.sequences()
 
     async def pull(self, pull: PullEvents) -> PulledEvents:
         """Serve a pull: wait for events, persist their assignment, and return them with their attempt numbers.
@@ -335,15 +337,9 @@ class GroupCoordinator:
         text = f"group {self.name} of stream {self._leader.name} reads {pattern} with ordered_by={ordered_by or None}"
         self._kernel.journal.write("stream", self._leader.name, text)
 
-    def dead_sequences(self) -> list[int]:
-        """Return the sequence numbers of the dead letters."""
-        return [each for each in self._store.dead_sequences(self.name) if each not in self.group.unacked]
-
     def retriable(self, sequences: list[int]) -> list[int]:
         """Return those dead letters whose payload exists, and warn of the others."""
-        first = self._leader.first
-        lost = {it for it in sequences if it < first and self._store.letter(self.name, it).event is None}
-        if lost:
+        if lost := self.dead_letters.without_payload(sequences, self._leader.first):
             cause = f"retention has removed the payload of {len(lost)}, such as {min(lost)}; see `fdn stream dead drop`"
             self._warn("cannot retry dead letters", cause)
         return [it for it in sequences if it not in lost]
@@ -352,13 +348,10 @@ class GroupCoordinator:
         """Drop dead letters, or deliver them again with fresh retries. The stream's next batch commits that."""
         for sequence in sequences:
             if retry:
-                letter = self._store.letter(self.name, sequence)
-                key = letter.key if letter.event is None else order_key(letter.event, self.position.ordered_by)
-                # True is `is_revived`.
-                self.group.admit(UnackedEvent(sequence, key, letter.size, True, letter.attempts))
+                self.dead_letters.revive(sequence)
             else:
-                self._store.drop_letter(self.name, sequence)
-        self._are_dead_letters_full = False
+                self.dead_letters.drop(sequence)
+        self.dead_letters.is_full = False
         self.wake()
         self._write()
 
@@ -384,7 +377,7 @@ class GroupCoordinator:
         age_s = self._kernel.wall() - self._oldest_event[1] if self._oldest_event else 0.0
         problems = {
             "no consumer runs": lag and not self._consumers,
-            "dead letters fill consumers.dead_bytes_max": self._are_dead_letters_full,
+            "dead letters fill consumers.dead_bytes_max": self.dead_letters.is_full,
             "unacknowledged events fill consumers.unacked_max or unacked_bytes_max": self._is_full,
         }
         return {
@@ -400,7 +393,7 @@ class GroupCoordinator:
             "retrying": sum(each.due_at is not None for each in unacked.values()),
             "handled": position.handled,
             "redelivered": position.redelivered,
-            "dead": len(self.dead_sequences()),
+            "dead": len(self.dead_letters.sequences()),
             "expired": position.expired + skipped,
             "problem": next(filter(problems.get, problems), ""),
         }
@@ -506,7 +499,7 @@ class GroupCoordinator:
         for event in events:
             if event.sequence in self._events or event.sequence not in unacked:
                 continue
-            if event.is_revived and (kept := self._store.letter(self.name, event.sequence).event):
+            if event.is_revived and (kept := self.dead_letters.get(event.sequence).event):
                 self._cache_event(kept)
                 continue
             page = await self._leader.read(event.sequence, limit=_SCAN_EVENTS_MIN)
@@ -546,7 +539,7 @@ class GroupCoordinator:
         self.group.remove(event)
         self._events.pop(event.sequence, None)
         if event.is_revived:
-            self._store.drop_letter(self.name, event.sequence)
+            self.dead_letters.drop(event.sequence)
 
     def _dead_letter(self, event: UnackedEvent, error: str, traceback: str) -> None:
         """Turn an event into a dead letter. If the dead letters are at their limit, retry the event later instead."""
@@ -554,8 +547,7 @@ class GroupCoordinator:
         # The letter's `at`, `attempts`, `consumer`, `error` and `traceback`.
         history = self._kernel.wall(), event.attempts, _name_of(event.holder), error, traceback
         letter = DeadLetter(event.sequence, stored.subject, *history, event.key, event.size, stored)
-        self._are_dead_letters_full = not self._store.add_letter(self.name, letter)
-        if self._are_dead_letters_full:
+        if not self.dead_letters.add(letter):
             self.group.release(event, self._loop.time() + self._settings.backoff_max_s)
             self._warn("has no room for dead letters", "retry or drop some, or raise consumers.dead_bytes_max")
         else:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from fdn.runtime.parts.trends import Backlog, Samples, counted, rough_duration
-from fdn.services.streams.consumers.group_store import DeadLetter
+from fdn.services.streams.consumers.dead_letters import DeadLetter
 from fdn.warnings.problems import Problem
 
 __all__ = ("GroupWatch",)

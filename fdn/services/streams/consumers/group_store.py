@@ -2,48 +2,34 @@
 
 import asyncio
 import collections
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.durable_group import DurableGroup, GroupPosition
 
 if TYPE_CHECKING:
     from fdn.services.streams.stream_leader import StreamLeader
 
-__all__ = ("DeadLetter", "GroupStore")
+__all__ = ("GroupStore",)
 
 _REMOVED_KEY: Final = "fdn.removed_groups"
 _REMOVED_MAX: Final = 64
 _encode: Final = msgspec.msgpack.encode
 
 
-class DeadLetter(msgspec.Struct):
-    """An event that a group has given up. `event` is None if a release before 0.7.0 has left it in the log only."""
-
-    sequence: int
-    subject: str
-    at: float
-    attempts: int
-    consumer: str
-    error: str
-    traceback: str
-    key: bytes
-    size: int
-    event: StoredEvent | None
-
-
 class GroupStore:
     """Reads and writes the keys `group/NAME/0`, `unacked/NAME/SHARD` and `dead/NAME/SEQUENCE`.
 
     Attributes:
+        dead_bytes_left: The room for further dead letters, which all groups share.
         removed: The names of the latest removed groups.
     """
 
     def __init__(self, leader: "StreamLeader", dead_bytes_max: int) -> None:
         self._leader = leader
-        self._dead_bytes_left = dead_bytes_max
+        self.dead_bytes_left = dead_bytes_max
         self._tables: dict[tuple[str, str], dict[int, bytes]] = collections.defaultdict(dict)
         # changes that are not written yet; a refused write leaves them to the next one
         self._unwritten: dict[str, bytes | None] = {}
@@ -85,32 +71,20 @@ class GroupStore:
         self._unwritten[_REMOVED_KEY] = _encode(self.removed)
         return self._write()
 
-    def dead_sequences(self, name: str) -> list[int]:
-        """Return the sequence numbers of a group's letters, including those that are being retried."""
-        return sorted(self._tables["dead", name])
+    def letters(self, name: str) -> Mapping[int, bytes]:
+        """Return a group's encoded dead letters by sequence number, including those that are being retried."""
+        return self._tables["dead", name]
 
-    def letter(self, name: str, sequence: int) -> DeadLetter:
-        """Return a group's dead letter. `sequence` must be one of `dead_sequences`."""
-        return msgspec.msgpack.decode(self._tables["dead", name][sequence], type=DeadLetter)
-
-    def add_letter(self, name: str, letter: DeadLetter) -> bool:
-        """Add or replace a dead letter, for the next `save`. Return False if it exceeds `dead_bytes_max`."""
-        encoded = _encode(letter)
-        fits = len(encoded) <= self._dead_bytes_left or letter.sequence in self._tables["dead", name]
-        if fits:
-            self._put("dead", name, letter.sequence, encoded)
-        return fits
-
-    def drop_letter(self, name: str, sequence: int) -> None:
-        """Remove a letter, with the next `save`."""
-        self._put("dead", name, sequence, None)
+    def put_letter(self, name: str, sequence: int, encoded: bytes | None) -> None:
+        """Add or replace a dead letter with the next `save`. None removes it."""
+        self._put("dead", name, sequence, encoded)
 
     def _put(self, kind: str, name: str, number: int, value: bytes | None) -> None:
         former = self._tables[kind, name].pop(number, b"")
         if value is not None:
             self._tables[kind, name][number] = value
         if kind == "dead":
-            self._dead_bytes_left += len(former) - len(value or b"")
+            self.dead_bytes_left += len(former) - len(value or b"")
         self._unwritten[f"{kind}/{name}/{number}"] = value
 
     def _write(self) -> "asyncio.Future[None]":

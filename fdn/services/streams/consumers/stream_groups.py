@@ -5,7 +5,6 @@ durable group. A request's field `order` is its request id, under which the lead
 """
 
 import asyncio
-import functools
 import math
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
@@ -15,6 +14,7 @@ import msgspec
 from fdn.errors import BadRequest, Conflict, NotFound, Overloaded
 from fdn.messages.subject_matching import valid_pattern, valid_queue
 from fdn.runtime.control.request_dispatch import responds_to
+from fdn.services.streams.consumers.dead_letters import DeadLetter
 from fdn.services.streams.consumers.durable_group import DurableGroup, GroupPosition
 from fdn.services.streams.consumers.event import mentions
 from fdn.services.streams.consumers.group_coordinator import GroupCoordinator, reply_bytes_max
@@ -81,8 +81,8 @@ class StreamGroups:
             for coordinator in self.coordinators.values()
         }
         for coordinator, watch in self._watches.items():
-            letter = functools.partial(self._store.letter, coordinator.name)
-            yield from watch.problems(coordinator.describe(), coordinator.dead_sequences(), letter, now, wall)
+            letters = coordinator.dead_letters
+            yield from watch.problems(coordinator.describe(), letters.sequences(), letters.get, now, wall)
 
     @responds_to(PullEvents)
     async def _pull(self, pull: PullEvents) -> PulledEvents:
@@ -246,13 +246,13 @@ class StreamGroups:
                 for coordinator in coordinators
                 for each in _dead_sequences(coordinator, query)[-end:]
             ]
-            letters.sort(key=lambda each: (self._store.letter(*each).at, each[1]), reverse=True)
+            letters.sort(key=lambda each: (self._letter(*each).at, each[1]), reverse=True)
         return {"total": total, "letters": [self._describe_letter(*each) for each in letters[query.offset : end]]}
 
     @responds_to(ShowDeadLetter)
     async def _show_letter(self, query: ShowDeadLetter) -> dict[str, Any]:
         place = self._letters(query, needs_one=True)[0]
-        row, letter = self._describe_letter(*place), self._store.letter(*place)
+        row, letter = self._describe_letter(*place), self._letter(*place)
         found = [letter.event] if letter.event else (await self._leader.read(letter.sequence, limit=1)).events
         event = msgspec.msgpack.encode([each for each in found if each.sequence == letter.sequence])
         return {**row, "traceback": letter.traceback, "event": event}
@@ -284,8 +284,11 @@ class StreamGroups:
             raise NotFound(f"event {query.sequence} of stream {self._leader.name} is not a dead letter", hint=hint)
         return letters
 
+    def _letter(self, group: str, sequence: int) -> DeadLetter:
+        return self.coordinators[group].dead_letters.get(sequence)
+
     def _describe_letter(self, group: str, sequence: int) -> dict[str, Any]:
-        stream, letter = self._leader.name, self._store.letter(group, sequence)
+        stream, letter = self._leader.name, self._letter(group, sequence)
         fields = {
             name: getattr(letter, name) for name in ("sequence", "subject", "at", "attempts", "consumer", "error")
         }
@@ -293,4 +296,4 @@ class StreamGroups:
 
 
 def _dead_sequences(coordinator: GroupCoordinator, query: GroupQuery) -> list[int]:
-    return [each for each in coordinator.dead_sequences() if query.sequence in (0, each)]
+    return [each for each in coordinator.dead_letters.sequences() if query.sequence in (0, each)]

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from fdn.services.streams.consumers.group_store import GroupStore
+from fdn.services.streams.consumers.dead_letters import DeadLetters
 from fdn.testing import virtual
 from tests.unit.fdn.services.streams.consumers.orders import ask, collect, group, ordering, refuse
 
@@ -11,12 +11,12 @@ from tests.unit.fdn.services.streams.consumers.orders import ask, collect, group
 @pytest.mark.parametrize("is_earlier", [False, True])
 @virtual
 async def test_a_large_dead_letter_keeps_its_payload_unless_an_earlier_release_stored_it(is_earlier, monkeypatch):
-    def add_without_payload(store, name, letter):
-        return add_letter(store, name, replace(letter, event=None) if letter.sequence == 1 else letter)
+    def add_without_payload(letters, letter):
+        return add_letter(letters, replace(letter, event=None) if letter.sequence == 1 else letter)
 
-    add_letter = GroupStore.add_letter
+    add_letter = DeadLetters.add
     if is_earlier:
-        monkeypatch.setattr(GroupStore, "add_letter", add_without_payload)
+        monkeypatch.setattr(DeadLetters, "add", add_without_payload)
     async with ordering(events=[bytes(300_000)], events_max=1) as cluster:
         node = cluster[0]
         await node.subscribe("orders.new", refuse, durable="billing", retries=0)
