@@ -25,13 +25,14 @@ from fdn.services.config.model import (
     Authorship,
     ConfigHead,
     ConfigTrial,
+    HeadUpdate,
     StoredRelease,
     end_trial,
     next_release,
     path_of,
 )
 from fdn.services.config.release_history import ReleaseHistory
-from fdn.services.config.releases import HeadUpdate, Releaser
+from fdn.services.config.releases import Releaser
 from fdn.services.config.replica import ConfigReplica
 
 __all__ = ("HealerTrial",)

@@ -5,8 +5,8 @@ A *key* is a path in the cluster layer, or `path@NODE` in the node layer. `UNSET
 harmful release back.
 """
 
-from collections.abc import Iterable, Mapping
-from typing import Any, Final, Literal
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -30,6 +30,7 @@ __all__ = (
     "ConfigTrial",
     "EventualEdit",
     "Experiment",
+    "HeadUpdate",
     "LearningPlan",
     "MergeConflict",
     "StoredRelease",
@@ -318,6 +319,9 @@ class ConfigState(msgspec.Struct, frozen=True):
             # the entry took a comma, and not the two braces
             excess -= len(msgspec.json.encode({key: overrides.pop(key)})) - 1
         return replace(self, overrides=overrides)
+
+
+HeadUpdate: TypeAlias = tuple[ConfigHead, Sequence[StoredRelease]]  # the next head, and the releases to store with it
 
 
 def path_of(key: str) -> str:

@@ -1,4 +1,4 @@
-"""The write path of the live configuration: releases, trials, rollbacks and overrides.
+"""The write path of the live configuration: releases, trials and overrides.
 
 A *release* is a numbered change of the cluster's values, and a *trial* is a release that only some nodes run. The
 *head* is the stored record with the stable release and the trial. An *override* is a temporary value outside any
@@ -7,34 +7,18 @@ back.
 
 A release uses optimistic concurrency. The writer reads the head, lets every member validate the change against its own
 classes, and writes the head with a compare-and-set. It retries if another writer came first, so releases are
-linearizable. It then waits until the members run the release and have saved it.
-
-A rollback undoes what the operator has seen, so it treats the head as follows:
-
-- The healer's trial is reverted, and does not count as the thing to undo.
-- Any other trial is reverted. That is the whole rollback, unless it names a release other than the stable one.
-- Otherwise a new release restores the values of the named release, or of the stable release's parent.
-- Without a number, a release by another writer between two attempts is a `Conflict`. The exception is the healer's
-  release directly on top of the one to undo.
-- Without a number, it is also a `Conflict` to undo a rollback.
-- Without a number, a rollback with the author and reason of the recent one is a retry, and returns that release.
-- Without a number, it is a `Conflict` if an operator's trial has just been reverted.
-- Without a number, a release that has a reason is undone together with its retries.
-- Without a number, a release of self-tuning is undone like any other. A note names the recent release before it.
-- The healer undoes exactly its own release, which `base` names.
-- The end of a drift repair does not count as the thing to undo. A repair returns only while the local values differ,
-  and stays a repair.
+linearizable. It then waits until the members run the release and have saved it. A rollback is such a write, whose
+content `fdn.services.config.config_rollback` decides.
 
 Overrides, and edits of `eventual` paths without a majority, bypass the store. They enter this node's `ConfigState`,
 from which the members pull them.
 """
 
-import contextlib
 import dataclasses
 import functools
 import math
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 from msgspec import UNSET
@@ -53,14 +37,13 @@ from fdn.errors import (
     Unreachable,
 )
 from fdn.keys.sealed_secrets import CONFIG_PREFIX, is_sealed, unseal
+from fdn.services.config.config_rollback import ConfigRollback
 from fdn.services.config.layers import unknown_path_hint
 from fdn.services.config.merge import merge_edits
 from fdn.services.config.model import (
     CLUSTER_WIDE,
     DISPLACED,
     HEALER,
-    ROLLBACK_TO,
-    ROLLED_BACK_BY,
     Authorship,
     ConfigHead,
     ConfigOverride,
@@ -68,39 +51,27 @@ from fdn.services.config.model import (
     ConfigTrial,
     EventualEdit,
     Experiment,
+    HeadUpdate,
     StoredRelease,
     ValueChange,
-    changes_between,
     end_trial,
     next_release,
     path_of,
     value_at,
 )
 from fdn.services.config.own_settings import at_next_start
-from fdn.services.config.release_checks import (
-    already_reverted,
-    has_applied,
-    have_one_value,
-    is_retried_release,
-    is_retried_rollback,
-    just_reverted,
-    refuse_overlap,
-    refuse_second_rollback,
-    tuner_notes,
-)
+from fdn.services.config.release_checks import has_applied, refuse_overlap
 from fdn.services.config.replica import ConfigReplica, masked_text
 from fdn.services.config.requests import ConfigWrite
 from fdn.values.backoff import Backoff
 
-__all__ = ("DEFAULT_CANARY_SHARE", "DEFAULT_WATCH_S", "HeadUpdate", "Releaser", "release_row")
+__all__ = ("DEFAULT_CANARY_SHARE", "DEFAULT_WATCH_S", "Releaser", "release_row")
 
 DEFAULT_CANARY_SHARE: Final = 0.2
 _BACKOFF: Final = Backoff(0.005, 0.25)
 DEFAULT_WATCH_S: Final = 600.0
 # limits a trial's control group, and the members that are asked for a hint about an unknown path
 _CONTROLS_MAX: Final = 32
-_IDLE_RELEASES_MAX: Final = 16  # read in the search for the last release that has changed a value
-HeadUpdate: TypeAlias = tuple[ConfigHead, Sequence[StoredRelease]]  # the next head, and the releases to store with it
 
 
 @dataclasses.dataclass(slots=True)
@@ -191,121 +162,18 @@ class Releaser:
     async def rollback(self, request: ConfigWrite) -> dict[str, Any]:
         """Release the values of an earlier release. Without a number, end the trial or undo the last release."""
         validation = _ChangeValidation()
-        # the stable and the newest release number at each attempt, to notice another writer between attempts
-        first_seen: list[tuple[int, int]] = []
-        evidence = f"{ROLLED_BACK_BY}{request.author}: {request.why}".removesuffix(": ")
-        notes: list[str] = []
 
-        async def step(head: ConfigHead) -> HeadUpdate:
-            notes.clear()
-            ended: list[StoredRelease] = []
-            if head.trial is not None and head.trial.is_by_healer:
-                # in `end_trial`, False reverts the trial, and True promotes it
-                if request.release == head.stable.number:
-                    return end_trial(head, False, evidence)
-                head, ended = end_trial(head, False, DISPLACED)
-            newest = (head.trial.release if head.trial else head.stable).number
-            first_seen.append((head.stable.number, newest))
-            is_overtaken = request.release is None and first_seen[0] != first_seen[-1]
-            # The healer has just released on top of the release to undo. Undo that release, and not the healer's.
-            if is_overtaken and head.stable.by.author == HEALER and head.stable.parent == first_seen[0][1]:
-                head = replace(head, stable=await self.read_release(head.stable.parent, request.timeout_s))
-            elif request.release is not None and request.base not in (None, head.last, newest):
-                raise Conflict(
-                    f"the configuration has changed since release {request.base}", hint="look at the releases"
-                )
-            elif is_overtaken or request.base not in (None, head.last, newest):
-                raise Conflict("the configuration has just changed", hint="name the release to return to")
-            if not head.last:
-                raise NotFound("there is no release to undo")
-            head = replace(head, learning=None)
-            if request.release is None:
-                read = functools.partial(self.read_release, timeout_s=request.timeout_s)
-                notes.extend(await tuner_notes(head, read, self._port.wall()))
-            if head.trial is not None:
-                head, ended = end_trial(head, False, evidence)
-                if request.release in (None, head.stable.number):
-                    return head, ended
-            number = request.release
-            if number is None and request.author == HEALER and request.base == head.stable.number:
-                number = head.stable.parent
-            elif number is None:
-                if reverted := just_reverted(head, self._port.wall()):
-                    trial = await self.read_release(reverted, request.timeout_s)
-                    if request.why and trial.evidence == evidence:
-                        notes.append(_retry_note(head.stable))
-                        return head, [*ended, trial]
-                    raise already_reverted(trial, head.stable)
-                undone = head.stable
-                while undone.by.is_drift_end:
-                    undone = await self.read_release(undone.parent, request.timeout_s)
-                if is_retried_rollback(undone, request.author, request.why, self._port.wall()):
-                    notes.append(_retry_note(undone))
-                    return head, [*ended, undone]
-                refuse_second_rollback(undone)
-                undone = await self._first_attempt(undone, request.timeout_s)
-                notes.extend(await self._undo_notes(undone, request.timeout_s))
-                number = undone.parent
-            changes, repairs = await self._changes_back(head.stable, number, request.timeout_s)
+        async def release(head: ConfigHead, changes: dict[str, Any], why: str) -> StoredRelease:
             await self._validate(head, changes, validation, is_stored=True)
-            why = f"{ROLLBACK_TO}{number}: {request.why}".removesuffix(": ")
             # use the values as the members' current classes have converted them
             changes |= validation.changes(validation.known)
-            release = next_release(head, changes, replace(self._authorship(request, validation), why=why))
-            restored = {key: replace(release.values[key], by=by) for key, by in repairs.items()}
-            release = replace(release, values=release.values | restored)
-            return replace(head, last=release.number, stable=release), [*ended, release]
+            return next_release(head, changes, replace(self._authorship(request, validation), why=why))
 
-        row = await self._await_sync((await self.update_head(step, request.timeout_s))[1][-1], validation)
-        return row | {"notes": [*notes, *row["notes"]]}
-
-    async def _first_attempt(self, release: StoredRelease, timeout_s: float) -> StoredRelease:
-        """Return the release that `release` retries, if the history still has its parent. Otherwise `release`."""
-        first = release
-        try:
-            parent = await self.read_release(first.parent, timeout_s)
-            while not first.changes_values and is_retried_release(first, parent):
-                first, parent = parent, await self.read_release(parent.parent, timeout_s)
-        except NotFound:
-            return release
-        return first
-
-    async def _undo_notes(self, undone: StoredRelease, timeout_s: float) -> list[str]:
-        """Return the notes for a rollback without a number that may miss its author's intent."""
-        if undone.changes_values:
-            return []
-        effective = undone
-        with contextlib.suppress(NotFound):  # the history ends
-            for _ in range(_IDLE_RELEASES_MAX):
-                if effective.changes_values or not effective.parent:
-                    break
-                effective = await self.read_release(effective.parent, timeout_s)
-        hint = "`fdn config history` shows the release to return to"
-        if effective.changes_values:
-            hint = f"to undo release {effective.number}, run `fdn config rollback {effective.parent}`"
-        return [f"release {undone.number} has changed no value, so its rollback changes none; {hint}"]
-
-    async def _changes_back(
-        self, stable: StoredRelease, number: int, timeout_s: float
-    ) -> tuple[dict[str, Any], dict[str, Authorship]]:
-        """Return the changes from the stable release to an earlier one, and the authorship of each restored repair."""
-        try:
-            target = await self.read_release(number, timeout_s)
-        except NotFound:
-            if number != stable.parent:
-                raise
-            # A restored store can lack the parent of a release that a node has kept.
-            return {it.path: it.before for it in stable.changes if it.before != it.after}, {}
-        if target.state != "stable":
-            raise Conflict(f"release {number} has not passed its trial", hint="name a stable release")
-        values = dict(target.values)
-        changed = [it.path for it in changes_between(stable.values, values) if it.path in values]
-        repairs = {key: values[key].by for key in changed if values[key].by.is_drift_repair}
-        if repairs:
-            replies, _ = await self._replica.request_members("local", unset=tuple(repairs))
-            for key in [it for it in repairs if have_one_value(replies.values(), it)]:
-                del repairs[key], values[key]
-        return {it.path: it.after for it in changes_between(stable.values, values)}, repairs
+        read = functools.partial(self.read_release, timeout_s=request.timeout_s)
+        rollback = ConfigRollback(request, self._replica, read, release)
+        _, releases = await self.update_head(rollback.step, request.timeout_s)
+        row = await self._await_sync(releases[-1], validation)
+        return row | {"notes": [*rollback.notes, *row["notes"]]}
 
     async def promote(self, request: ConfigWrite) -> dict[str, Any]:
         """Give the release on trial to all nodes."""
@@ -663,11 +531,6 @@ def release_row(release: StoredRelease) -> dict[str, Any]:
     row = {"number": release.number, "state": release.state, "at": by.at, "author": by.author, "why": by.why}
     row |= {"never_take_back": True} if by.never_take_back else {}
     return row | {"evidence": release.evidence, "changes": release.changes, "conflicts": release.conflicts}
-
-
-def _retry_note(stable: StoredRelease) -> str:
-    hint = f"; to undo release {stable.number}, run `fdn config rollback {stable.parent}`" if stable.number else ""
-    return f"this rollback repeats the last one with its reason, so nothing has changed{hint}"
 
 
 def _release_key(number: int) -> str:

@@ -25,8 +25,8 @@ from fdn.services.config.canary_analysis import (
     unfinished_runs,
 )
 from fdn.services.config.hill_climbing import best_values, load_class, next_value
-from fdn.services.config.model import ConfigHead, ConfigTrial, Experiment, LearningPlan, end_trial
-from fdn.services.config.releases import DEFAULT_CANARY_SHARE, DEFAULT_WATCH_S, HeadUpdate, Releaser
+from fdn.services.config.model import ConfigHead, ConfigTrial, Experiment, HeadUpdate, LearningPlan, end_trial
+from fdn.services.config.releases import DEFAULT_CANARY_SHARE, DEFAULT_WATCH_S, Releaser
 from fdn.services.config.replica import ConfigReplica, NodeMeasurement
 from fdn.services.config.reports import ConfigReports
 from fdn.services.config.requests import ConfigQuery, ConfigWrite

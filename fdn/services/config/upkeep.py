@@ -21,12 +21,13 @@ from fdn.services.config.model import (
     AssignedValue,
     Authorship,
     ConfigHead,
+    HeadUpdate,
     StoredRelease,
     next_release,
     path_of,
 )
 from fdn.services.config.release_checks import have_one_value
-from fdn.services.config.releases import HeadUpdate, Releaser
+from fdn.services.config.releases import Releaser
 from fdn.services.config.replica import ConfigReplica
 
 __all__ = ("ConfigUpkeep",)

@@ -105,7 +105,7 @@ async def test_the_healer_undoes_its_own_release_after_a_reverted_trial():
 
 @virtual
 async def test_a_later_write_does_not_renew_the_refusal_after_a_reverted_trial(monkeypatch):
-    monkeypatch.setattr("fdn.services.config.release_checks._RECENT_S", 10.0)
+    monkeypatch.setattr("fdn.services.config.config_rollback._RECENT_S", 10.0)
     async with started() as (cluster, (config, other, _)):
         await config.set(timeout_s=3)
         await config.set(batch=5, first=0.3, watch=60)

@@ -1,7 +1,7 @@
 import pytest
 
+from fdn.services.config.config_rollback import tuner_notes
 from fdn.services.config.model import Authorship, ConfigHead, StoredRelease, ValueChange
-from fdn.services.config.release_checks import tuner_notes
 from fdn.testing import virtual
 
 
