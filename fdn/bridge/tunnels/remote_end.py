@@ -1,11 +1,20 @@
 """The other end of a tunnel's connections: its heartbeats, and the verdict that it is gone.
 
-A lost leg does not say whether a node or the remote bridge has failed. The bridge is *gone* if its heartbeats end
-together with its legs, while both nodes go on serving. Otherwise it is *silent*, and has time to reach another node.
+Invariant: a fault of a node gives the remote bridge `_SILENT_MAX_S` to reach another node. Its connections break sooner
+only on evidence against the bridge itself. A lost *leg*, the call that carries a connection, is no such evidence alone.
+
+| `_State` | Begins | A lost leg | The connections break |
+|---|---|---|---|
+| `STEADY` | at first, or `_UNSTEADY_S` after a silence | starts `_judge` | if both nodes serve, and no leg returns |
+| `SILENT` | `_SILENT_S` after a sign of life | proves nothing | after `_SILENT_MAX_S`, or in a `challenge` |
+| `UNSTEADY` | with a sign of life that ends a silence | proves nothing | never |
+
+The leg that a stopping bridge withdraws starts `_judge` in every state.
 """
 
 import asyncio
 import contextlib
+import enum
 import math
 from collections.abc import Awaitable, Callable
 from typing import Final
@@ -18,14 +27,21 @@ from fdn.errors import Error
 
 __all__ = ("RemoteEnd",)
 
-_BEAT_S: Final = 0.5
-_SILENT_S: Final = 2.5
-_SILENT_MAX_S: Final = 20.0  # as for TCP keep-alive; it runs only while this end's own node answers
-_GRACE_S: Final = 1.0  # in which a living bridge replaces a leg between two serving nodes
-_REDIAL_S: Final = 0.1  # in which a living bridge reaches its node again; the program's messages are at risk meanwhile
-_GRACE_ROUND_TRIPS: Final = 8
-_MOVE_S: Final = 10.0  # in which a connection must pause, after its group has moved
-_UNSTEADY_S: Final = 5.0  # after a silence, heartbeats may be old ones that a thawed node delivers
+_BEAT_S: Final = 0.5  # between two heartbeats; all other times follow from it
+_REDIAL_S: Final = _BEAT_S / 5  # for a living bridge to reach its node again; messages are at risk meanwhile
+_GRACE_S: Final = 2 * _BEAT_S  # for a living bridge to replace a leg between two serving nodes
+_GRACE_ROUND_TRIPS: Final = 8  # added to both times above, for a distant node
+_SILENT_S: Final = 5 * _BEAT_S
+_UNSTEADY_S: Final = 2 * _SILENT_S  # in which heartbeats may be old ones that a thawed node delivers
+_MOVE_S: Final = 4 * _SILENT_S  # for a connection to pause, after its group has moved
+_SILENT_MAX_S: Final = 8 * _SILENT_S  # as for TCP keep-alive
+_State = enum.Enum("_State", "STEADY SILENT UNSTEADY")
+
+
+def _state_at(now: float, heard_at: float, steady_from: float) -> _State:
+    if now - heard_at > _SILENT_S:
+        return _State.SILENT
+    return _State.STEADY if now >= steady_from else _State.UNSTEADY
 
 
 class RemoteEnd:
@@ -53,7 +69,7 @@ class RemoteEnd:
         self._end = end
         self._ending: set[TunnelConnection] = set()  # those that a remote stop or a move winds down
         self._steady_from = 0.0
-        self._silent_s = 0.0
+        self._silent_s = 0.0  # counts only the silence during which this end's own node has replied
         self._positions = 0  # the sum over all connections at the last heartbeat
 
     @property
@@ -64,7 +80,7 @@ class RemoteEnd:
     @property
     def is_silent(self) -> bool:
         """Whether several heartbeats are missing."""
-        return self._end.loop.time() - self.heard_at > _SILENT_S
+        return _state_at(self._end.loop.time(), self.heard_at, self._steady_from) is _State.SILENT
 
     def add(self, connection: TunnelConnection) -> None:
         """Watch over a connection until it closes."""
@@ -88,7 +104,7 @@ class RemoteEnd:
 
     def on_lost(self, leg: TunnelLeg, search: Callable[[], Awaitable[None]] | None = None) -> None:
         """Note that a leg has failed. A withdrawn leg gets a short grace, which ends with `search`."""
-        is_abrupt = not self.is_silent and self._end.loop.time() >= self._steady_from
+        is_abrupt = _state_at(self._end.loop.time(), self.heard_at, self._steady_from) is _State.STEADY
         is_announced = leg.is_withdrawn and self.greeting.is_stopping
         if (is_abrupt or is_announced) and leg.route == self.route:
             self._positions = sum(it.position for it in self.connections)
@@ -160,9 +176,9 @@ class RemoteEnd:
         if self.is_silent:
             self._steady_from = self._end.loop.time() + _UNSTEADY_S
         self.heard_at = self._end.loop.time()
+        self._silent_s = 0.0
         self.heard.set()
         self.succeeded.clear()
-        self._silent_s = 0.0
 
     async def _count_silence(self) -> None:
         while self._silent_s < _SILENT_MAX_S:
@@ -173,12 +189,12 @@ class RemoteEnd:
         self.break_all(f"the other bridge has been silent for {_SILENT_MAX_S:g} s")
 
     async def _judge(self, leg: TunnelLeg, heard_at: float, search: Callable[[], Awaitable[None]] | None) -> None:
-        now = self._end.loop.time
-        begun_at = now()
+        """Break the connections if the bridge stays unheard since `heard_at`, although both nodes serve."""
         ping = f"fdn.node.ping@{self.greeting.location.node}"
+        begun_at = self._end.loop.time()
         if not await self._gets_reply(ping):
             return
-        travel_s = _GRACE_ROUND_TRIPS * (now() - begun_at)
+        travel_s = _GRACE_ROUND_TRIPS * (self._end.loop.time() - begun_at)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_GRACE_S + travel_s):
                 if not leg.is_withdrawn:
@@ -187,10 +203,10 @@ class RemoteEnd:
                     await asyncio.sleep(_REDIAL_S + travel_s)
                     if search is not None:
                         await search()
-        are_nodes_well = self.heard_at == heard_at and await self._gets_reply(ping) and await self._are_nodes_serving()
-        has_legs = any(it.leg is not None for it in self.connections)
-        if are_nodes_well and not has_legs and self.heard_at == heard_at and leg.route == self.route:
-            self.break_all("the other bridge has ended, or has lost its permission")
+        if self.heard_at == heard_at and await self._gets_reply(ping) and await self._are_nodes_serving():
+            has_legs = any(it.leg is not None for it in self.connections)
+            if not has_legs and self.heard_at == heard_at and leg.route == self.route:
+                self.break_all("the other bridge has ended, or has lost its permission")
 
     async def _gets_reply(self, ping: str) -> bool:
         try:
