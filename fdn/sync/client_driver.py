@@ -1,10 +1,22 @@
 """The driver of `fdn.sync.Client`: a lock around the core, one I/O thread, and the ways in which a client ends.
 
-An operation runs on the calling thread, under the lock, and releases the lock while it waits.
+An operation runs on the calling thread, under the lock, and releases the lock while it waits. Python may run a signal
+handler or a finalizer between any two calls, also on the thread that holds the lock. Hence three invariants:
 
-Python may run a signal handler or a finalizer at any moment, also on the thread that holds the lock. So every entry
-first asks whether its thread owns the lock, and never takes it twice. Each `acquire` stands inside a `try`, whose
-`finally` begins with the `release`, because a signal handler may raise between any two calls.
+1. No thread takes the lock twice. Every entry first checks whether its thread owns the lock.
+2. Each `acquire` stands inside a `try`, whose `finally` begins with the `release`. A function or a context manager
+   cannot replace that pattern, because a signal handler may raise at its entry.
+3. The main thread, where signal handlers run, never holds a half-sent message but its own, or a half-opened socket.
+   `_push` leaves such work to the I/O thread.
+
+| The caller of `close` | The client closes |
+|---|---|
+| is one of the client's threads | on a new thread |
+| has interrupted a method of the client | when that method releases the lock or ends; `_closer` names its thread |
+| is any other code | at once |
+
+A signal handler may end the process right after `close`. So on the main thread, the second case first waits until the
+node has all messages. The I/O thread needs the lock for that, and invariant 3 lets the handler *lend* it.
 """
 
 from __future__ import annotations  # evaluating annotations would slow the start of a script
@@ -225,16 +237,13 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             if polls >= _DEADLOCK_POLLS and holds_logging_lock():
                 raise cannot_wait(LOGGING_DEADLOCK)
 
-    def _write_log(self) -> None:
-        if self._is_own_thread():
-            self._log.write_in_background()
-        else:
-            self._log.write()
-
     def _after_lock(self) -> None:
         """Do the work that had to wait for the release of the lock."""
         if self._log.lines:
-            self._write_log()
+            if self._is_own_thread():
+                self._log.write_in_background()
+            else:
+                self._log.write()
         if self._closer:
             self._close_if_due()
 
@@ -249,8 +258,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             if not self._core.has_effects:
                 return  # the client is closed, and stays so until an operation dials
             io_thread = self._start_io_thread()
-        # A signal handler may raise on the main thread while a frame is built. That must not lose earlier messages,
-        # nor leave a socket half opened.
+        # Invariant 3: a signal handler may raise while a frame is built.
         if threading.get_ident() == self._main_thread and (
             io_thread.sends_at or self._core.has_backlog or self._core.has_effects
         ):
@@ -280,9 +288,8 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
     # -- signal handlers, finalizers and logging handlers
 
     def _wait_obstacle(self) -> str:
-        if self._lock._is_owned() or (
-            (io_thread := self._io_thread) is not None and io_thread.id == threading.get_ident()
-        ):
+        io_thread = self._io_thread
+        if self._lock._is_owned() or (io_thread is not None and io_thread.id == threading.get_ident()):
             return _INTERRUPTS
         return "the interpreter has ended its threads; use `atexit`" if sys.is_finalizing() else ""
 
@@ -326,36 +333,33 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
         elif self._lock._is_owned() or thread in self._deferred.senders:
             try:
                 if thread == self._main_thread:
-                    self._confirm_in_handler()
+                    self._confirm_before_exit()
             finally:
                 self._closer = thread
         else:
             self._close_now()
 
-    def _confirm_in_handler(self) -> None:
-        """Drain, and wait until the node has the accepted messages, because a signal handler may end the process next.
-
-        The other threads borrow the lock of the interrupted method. That method holds no message but its own, as
-        `_push` ensures, and its sockets stay open.
-        """
-        is_borrowed = self._lock._is_owned()
-        if is_borrowed and (self._io_thread is None or self._core.connection.phase is not Phase.READY):
-            return
-        self._closer = 0
+    def _confirm_before_exit(self) -> None:
+        """Drain, and wait until the node has the accepted messages, above an interrupted method of the main thread."""
+        must_lend = self._lock._is_owned()
+        if must_lend and (self._io_thread is None or self._core.connection.phase is not Phase.READY):
+            return  # the interrupted method may be opening or closing the sockets
+        thread = threading.get_ident()
         senders = self._deferred.senders
-        was_sending = threading.get_ident() in senders
+        was_sending = thread in senders
+        self._closer = 0  # the waits below must not close the sockets under the interrupted method
         try:
-            senders.add(threading.get_ident())  # the `close` of a second signal must leave the sockets open too
-            if is_borrowed:
+            senders.add(thread)  # nor must the `close` of a second signal, which finds the lock free
+            if must_lend:
                 self._lock.release()
             self._deferred.wait_all(self)
             if run_at_once(self._drain_handlers):
                 self._run_steps(self._stops.wait_confirmed())
         finally:
-            if is_borrowed and not self._lock._is_owned():
+            if must_lend and not self._lock._is_owned():
                 self._lock.acquire()
             if not was_sending:
-                senders.discard(threading.get_ident())
+                senders.discard(thread)
 
     def _close_if_due(self) -> None:
         if self._closer == threading.get_ident() and self._closer not in self._deferred.senders:
