@@ -363,8 +363,12 @@ class ProcessCluster:
             behind = {channel.value: str(base.for_channel(channel)) for channel in Channel}
             bind = str(base)
             advertise = ",".join(f"{channel}={where}" for channel, where in self._proxy.listen(name, behind).items())
-        plan = LaunchPlan(self.folder, self.environment, self.name, bind, advertise, app, tuple(arguments))
-        node = NodeProcess(name, plan, self._seeds)
+        return self._add(name, bind, advertise=advertise, app=app, arguments=tuple(arguments))
+
+    def _add(self, name: str, bind: str, seeds: Sequence[str] = (), **fields: Any) -> NodeProcess:
+        """Add an unstarted node with further `fields` of its `LaunchPlan`. Any `seeds` replace the default seeds."""
+        plan = LaunchPlan(self.folder, self.environment, self.name, bind, **fields)
+        node = NodeProcess(name, plan, lambda node: seeds or self._seeds(node))
         self.nodes.append(node)
         self._all_nodes.append(node)
         return node

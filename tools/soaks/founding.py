@@ -3,18 +3,15 @@
 Each start must end in one consensus group: one bootstrapper, one cluster id, and a write that every node reads.
 """
 
-import contextlib
 import random
 import statistics
 import time
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any, Final
 
 from fdn.errors import Error
 from fdn.hosting.processes.ports import free_port
-from fdn.testing import NodeProcess, ProcessCluster
-from fdn.testing.node_process import LaunchPlan
+from fdn.testing import ProcessCluster
 from tools.runs import NONE, RunParser, Targets, equal, report, say
 
 __all__ = ("run", "start_together", "verdict")
@@ -57,19 +54,15 @@ def start_together(count: int, expect: int, listed: int, rng: random.Random) -> 
     row: dict[str, Any] = {"nodes": count, "expect": expect, "listed": listed, "error": ""}
     addresses = [f"tcp://127.0.0.1:{free_port(4)}" for _ in range(count)]
     join = rng.sample(addresses, listed)
-    with ProcessCluster() as cluster, contextlib.ExitStack() as stack:
-        settings = Path(cluster.folder, "shared.toml")
+    with ProcessCluster() as cluster:
+        settings = cluster.folder / "shared.toml"
         settings.write_text(f"expect = {expect}\njoin_timeout_s = {_WAIT_S}\n", encoding="utf-8")
-        nodes = []
         for number, address in enumerate(addresses, 1):
-            plan = LaunchPlan(
-                cluster.folder, cluster.environment, "test", address, arguments=("--config", str(settings))
-            )
-            nodes.append(NodeProcess(f"n{number}", plan, lambda _: join))
+            cluster._add(f"n{number}", address, arguments=("--config", str(settings)))
+        nodes = cluster.nodes
         began_at, ids = time.monotonic(), set()
         for node in rng.sample(nodes, count):
             node.launch(join)
-            stack.callback(node.close)
         try:
             for node in nodes:
                 node.wait_ready()

@@ -33,7 +33,6 @@ from fdn.hosting.processes.ports import free_port
 from fdn.runtime.membership.identity import IDENTITY_FILE
 from fdn.sync import Client
 from fdn.testing import NodeProcess, ProcessCluster, eventually
-from fdn.testing.node_process import LaunchPlan
 from tools.benches.against import unpacked
 from tools.runs import NONE, SOME, RunParser, Targets, report, say
 from tools.soaks.key_rotation import KeyRotation
@@ -89,8 +88,8 @@ def run(arguments: Sequence[str]) -> int:
         ProcessCluster(options.folder) as cluster,
     ):
         diskless = _DISKLESS[options.diskless]
-        with _nodes(cluster, diskless):
-            result = _Rollout(cluster, old, options.seconds, options.ignore, has_disks=not diskless).run(founder)
+        _add_nodes(cluster, diskless)
+        result = _Rollout(cluster, old, options.seconds, options.ignore, has_disks=not diskless).run(founder)
     with ProcessCluster(options.folder and Path(options.folder) / "rotation") as cluster:
         rotation = KeyRotation(cluster).run()
     result["rotation_rounds"] = rotation["rounds"]
@@ -99,24 +98,14 @@ def run(arguments: Sequence[str]) -> int:
     return report(options.json, result, verdict(result))
 
 
-@contextlib.contextmanager
-def _nodes(cluster: ProcessCluster, diskless: Sequence[str]) -> Iterator[None]:
+def _add_nodes(cluster: ProcessCluster, diskless: Sequence[str]) -> None:
     """Give the cluster its nodes, unstarted. Each has one command, with fixed ports, for all of its processes."""
     endpoints = [f"tcp://127.0.0.1:{free_port(4)}" for _ in NODES]
-    with contextlib.ExitStack() as stack:
-        for name, endpoint in zip(NODES, endpoints, strict=True):
-            plan = LaunchPlan(
-                folder=cluster.folder,
-                environment=cluster.environment,
-                cluster=cluster.name,
-                bind=endpoint,
-                app="upgrade_app:app",
-                arguments=("upgrade_values:app", "--config", "shared.toml"),
-                has_data_dir=name not in diskless,
-            )
-            cluster.nodes.append(NodeProcess(name, plan, lambda _: endpoints))
-            stack.callback(cluster[name].close)
-        yield
+    arguments = ("upgrade_values:app", "--config", "shared.toml")
+    for name, bind in zip(NODES, endpoints, strict=True):
+        cluster._add(
+            name, bind, endpoints, app="upgrade_app:app", arguments=arguments, has_data_dir=name not in diskless
+        )
 
 
 class _Rollout:
