@@ -13,13 +13,11 @@ import math
 import random
 import time
 from collections.abc import Callable, Coroutine, Sequence
-from pathlib import Path
 from typing import Any
 
 from fdn.app import App
 from fdn.calls.retry import Retry
 from fdn.errors import Error, Unreachable
-from fdn.hosting.processes.child_cluster import ClusterPlan, LocalCluster
 from fdn.node import Node
 from fdn.scopes.background import cancel
 from fdn.scopes.context import Context
@@ -117,26 +115,29 @@ class ScenarioResult:
     control_max_ms: float = 0.0
 
 
-async def measure(folder: Path, names: Sequence[str], on_progress: Callable[[str], None]) -> dict[str, Any]:
+def measure(names: Sequence[str], on_progress: Callable[[str], None]) -> dict[str, Any]:
     """Run the scenarios in sequence on a new cluster. Return each `ScenarioResult` as a dict, by name.
 
     Args:
-        folder: The folder for the nodes' data and logs.
         names: The scenarios to run, out of `SCENARIOS`.
         on_progress: Called with a progress message when a scenario begins.
     """
-    # The child nodes import this module for its `app`.
-    cluster = LocalCluster(ClusterPlan(folder, cluster="fdn-stall", base_port=0, apps=("fdn.bench.stall:app",)))
-    try:
-        await cluster.start(2)
-        async with Node(name="driver", cluster="fdn-stall", join=[node.endpoint for node in cluster.nodes]) as driver:
+    from fdn.testing import ProcessCluster  # here, because the child nodes import this module for its `app`
+
+    async def drive(seeds: list[str]) -> dict[str, Any]:
+        async with Node(name="driver", cluster=cluster.name, join=seeds) as driver:
             results = {}
             for name in names:
                 on_progress(f"{name}: {SCENARIOS[name][0]}({SCENARIOS[name][1]:g})")
                 results[name] = dataclasses.asdict(await _run(driver, *SCENARIOS[name]))
             return results
-    finally:
-        await cluster.close(asyncio.Event())
+
+    with ProcessCluster(name="fdn-stall") as cluster:
+        try:
+            nodes = cluster.start(2, app="fdn.bench.stall:app")
+        except AssertionError as error:
+            raise Error(f"the benchmark's nodes have not started: {error}") from None
+        return asyncio.run(drive([node.endpoint for node in nodes]))
 
 
 async def _run(driver: Node, method: str, argument: float) -> ScenarioResult:

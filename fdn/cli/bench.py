@@ -267,18 +267,13 @@ def stall(invocation: Invocation, /, names: tuple[str, ...]) -> None:
     Scenarios: idle (nothing, to compare with), sleep and python_loop (5 s each), c_sort (C code that keeps the GIL),
     gc_collect (the garbage collector over millions of objects). Two processes and this one form a cluster of their own.
     """
-    import asyncio
-    import tempfile
-    from pathlib import Path
-
     from fdn.bench.stall import SCENARIOS, measure
 
     refuse_running_cluster(invocation)
     unknown = [name for name in names if name not in SCENARIOS]
     if unknown:
         raise click.BadParameter(f'"{unknown[0]}" is none of {", ".join(SCENARIOS)}', param_hint="--scenario")
-    with tempfile.TemporaryDirectory(prefix="fdn-bench-") as folder:
-        outcomes = asyncio.run(measure(Path(folder), names or tuple(SCENARIOS), progress()))
+    outcomes = measure(names or tuple(SCENARIOS), progress())
     if invocation.is_json:
         invocation.emit(outcomes)
         return

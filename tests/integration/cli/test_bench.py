@@ -58,6 +58,8 @@ def four_children(pid: int) -> list[psutil.Process]:
 
 @pytest.mark.long
 def test_stall_on_real_processes(cluster: ProcessCluster) -> None:
+    cluster.environment["FDN_KEY_FILE"] = "missing.key"  # a benchmark ignores the user's settings
+
     def undisturbed() -> bool:
         """Whether nothing went wrong while nothing was done: a busy machine may bring that about, once."""
         done = cluster.command("bench", "stall", "--scenario", "idle", "--json")

@@ -126,7 +126,7 @@ def test_an_invalid_benchmark_is_a_usage_error(arguments: tuple[str, ...], plans
 def test_stall_reports_the_outcome_of_each_scenario(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    async def measure(folder: Any, names: Any, say: Any) -> dict[str, Any]:
+    def measure(names: Any, say: Any) -> dict[str, Any]:
         return {name: dataclasses.asdict(ScenarioResult(blocked_s=None)) for name in names}
 
     monkeypatch.setattr("fdn.bench.stall.measure", measure)
