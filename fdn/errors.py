@@ -144,6 +144,7 @@ class Error(Exception):
     _stored_name: ClassVar[str]
     _class_names: tuple[str, ...] = ()  # as received, so that a relay without the class passes them on
     _absent: Mapping[str, str] = types.MappingProxyType({})  # the reason for each value that has not arrived
+    _undecoded: Mapping[str, bytes] = types.MappingProxyType({})  # absent here, but a relay passes them on
     _local_facts: tuple[str, ...] = ()  # the facts that no other process may see
     _is_handlers_fault: bool | None = None  # the cached result of `fdn.metrics.error_share`
     _is_refusal: bool | None = None  # the cached result of `is_refusal`
@@ -531,7 +532,10 @@ def _fdn_error_to_wire(error: Error, node: str, may_note: Callable[[], bool] | N
     absent |= {_ATTRIBUTE + name: _clash(name) for name, it in vars(error).items() if _clashes(error, name, it)}
     values = {path: it for path, it in values.items() if type(it) not in _SCALARS or plain.get(path, ...) != it}
     if (values or absent) and (may_note is None or may_note()):
-        body |= _wire_values(type(error), values, absent)
+        passed = {path: it for path, it in error._undecoded.items() if path in absent}
+        body |= _wire_values(type(error), values, {path: it for path, it in absent.items() if path not in passed})
+        if passed:
+            body["values"] = passed | body.get("values", {})
     if error._is_handlers_fault:
         body["handler_fault"] = True
     if is_refusal(error):
@@ -666,16 +670,19 @@ def _rebuilt(kind: type[Error], error: Error, fields: Mapping[Any, Any]) -> Erro
     """Return a copy of `error` with the class `kind`, and with the body's values. The constructor does not run."""
     absent = _texts(_map(fields, "absent"))
     values = _paths(_FACT, error.facts) | _paths(_ATTRIBUTE, _wire_facts(_map(_map(fields, "subclass"), "attributes")))
+    undecoded = {}
     for path, packed in itertools.islice(_map(fields, "values").items(), _VALUES_MAX):
         try:
             values[str(path)] = _codec().unpack_value(packed, kind, str(path).removeprefix(_ATTRIBUTE))
         except Exception as unreadable:  # such as an array, in a process without numpy
             absent |= _texts({path: f"it cannot be decoded: {unreadable}"})
+            undecoded[str(path)] = packed
     values = {path: it for path, it in values.items() if path not in absent}
     state = {name: it for name, it in vars(error).items() if not _is_attribute(kind, name)}
     state["facts"] = _named(_FACT, values)
     if absent:
         state["_absent"] = absent
+        state["_undecoded"] = undecoded
         state["__notes__"] = [*state.get("__notes__", ()), *(_absence(path, absent) for path in absent)]
         state["facts"] = _IncompleteFacts(state["facts"])
         state["facts"].absent = absent

@@ -72,9 +72,7 @@ def plain(body: Body) -> Any:
     """
     # A codec needs its attachments before it decodes, and the node's decoder copies less of a large body.
     if type(body) is not bytes and (may_have_notes(body.packed) if isinstance(body, ClientParcel) else is_noted(body)):
-        from fdn.client.typed import decode_untyped  # loads msgspec, as each noted value does
-
-        return decode_untyped(body)
+        return _decode_as_node(body)
     try:
         if isinstance(body, ClientParcel):
             return insert_attachments(unpack(body.packed, on_ext), body.attachments)
@@ -83,6 +81,15 @@ def plain(body: Body) -> Any:
         reason = "it is nested too deeply" if isinstance(error, msgpack.StackError) else str(error) or repr(error)
         hint = "send it as plain values or as bytes"
         raise BadRequest(f"the client cannot decode a value: {reason}", hint=hint) from error
+
+
+def _decode_as_node(body: Body) -> Any:
+    from msgspec import Raw  # imported late, as for each noted value
+
+    from fdn.messages.payloads import decode
+    from fdn.transports.parcel import Parcel
+
+    return decode(Parcel(Raw(body.packed), body.attachments) if isinstance(body, ClientParcel) else Raw(body))
 
 
 def plain_or_none(body: Body) -> Any:

@@ -11,7 +11,7 @@ import msgspec
 
 from fdn.calls.proxy import make_proxy
 from fdn.client.bodies import Body, ClientParcel, Decode
-from fdn.messages.payloads import PLAIN, decode, decoder_for, event_decoder
+from fdn.messages.payloads import decode, decoder_for, event_decoder
 from fdn.registry.match_expressions import parse_match
 from fdn.runtime.membership.view import Member
 from fdn.transports.parcel import Parcel
@@ -19,7 +19,6 @@ from fdn.values.tables import TableTuple
 
 __all__ = (
     "decode_as",
-    "decode_untyped",
     "decode_with",
     "decoding",
     "inlined",
@@ -38,11 +37,6 @@ def decode_as(kind: Any, may_note: Callable[[], bool] | None) -> Decode:
 def decode_with(decoder: "msgspec.msgpack.Decoder[Any]", body: Body) -> Any:
     """Decode a body with a node's decoder, or raise `BadRequest`."""
     return decode(msgspec.Raw(body) if type(body) is bytes else node_body(body), decoder)
-
-
-def decode_untyped(body: Body) -> Any:
-    """Decode a body without a type, as a node does."""
-    return decode_with(PLAIN, body)
 
 
 def decoding(decode_body: Callable[[msgspec.Raw | Parcel], Any]) -> Decode:

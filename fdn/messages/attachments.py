@@ -18,14 +18,15 @@ import msgspec
 
 from fdn.messages.blob import Blob
 from fdn.messages.blob_reference import EXT_BLOB, pack_reference, unpack_reference
-from fdn.messages.encoding import array_ext, to_encodable
+from fdn.messages.encoding import array_ext, encode_inline, to_encodable
 from fdn.messages.type_descriptions import describe, types_in
 from fdn.messages.unset_fields import is_model_instance
+from fdn.messages.value_notes import note_of
 from fdn.transports.buffer_ownership import can_change
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, EXT_ARRAY, EXT_BUFFER, Buffer, Parcel, attachment_taker, index_of
 from fdn.values.arrays import is_array, rebuild
-from fdn.values.codecs import Codec, codec_of
-from fdn.values.type_notes import EXT_NOTED
+from fdn.values.codecs import TENSOR, Codec, codec_of
+from fdn.values.type_notes import EXT_NOTED, with_note
 
 __all__ = ("TooLarge", "contiguous", "encode_hook", "on_ext", "on_ext_writable", "pack", "unpack", "with_own_buffers")
 
@@ -249,9 +250,19 @@ class _BufferCopier(_PartExtractor):
     def _replace_in_coded(self, value: Any, codec: Codec) -> Any:
         try:
             form = codec.form_of(value)
-        except TypeError:  # the encoding reports it, with the path
+            if (own := self.replace_parts(form)) is form:
+                return value
+            # A decoder expects its form as received, such as a record as a dict. A tensor's form is that already.
+            if codec.name != TENSOR:
+                own = msgspec.msgpack.decode(_noted(own), ext_hook=on_ext)
+            return codec.value_of(own)
+        except TypeError, ValueError:  # the encoding reports it, with the path
             return value
-        return value if (own := self.replace_parts(form)) is form else codec.value_of(own)
+
+
+def _noted(form: Any) -> bytes:
+    packed = encode_inline(form)
+    return packed if (note := note_of(form)) is None else with_note(packed, note)
 
 
 def _size(value: Any) -> int:

@@ -1,7 +1,9 @@
 """`fdn.register_codec`: lets the values of a class travel."""
 
+import array
 import enum
 import re
+import uuid
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -16,7 +18,8 @@ from fdn.values.arrays import is_array_type
 __all__ = ("register_codec",)
 
 _NAME: Final = re.compile(r"[A-Za-z_][\w.-]{0,127}", re.ASCII)
-_CARRIED_BASES: Final = (dict, list, tuple, set, frozenset, enum.Enum)  # msgspec encodes their subclasses itself
+# No hook sees these classes or their subclasses.
+_CARRIED_BASES: Final = (dict, list, tuple, set, frozenset, enum.Enum, uuid.UUID, array.array)
 
 
 def register_codec[T](cls: type[T], name: str, *, encode: Callable[[T], Any], decode: Callable[[Any], T]) -> None:

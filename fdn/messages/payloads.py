@@ -23,13 +23,14 @@ from fdn.transports.parcel import ATTACHED_BYTES_MIN, Body, Parcel
 from fdn.transports.wire.envelope import NIL, Envelope
 from fdn.values import annotations
 from fdn.values.argument_notes import Arguments
-from fdn.values.codecs import known_forms
+from fdn.values.codecs import Forms, known_forms
 from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.type_notes import always_note, with_note
 
 __all__ = (
     "DECODE_ERRORS",
     "PLAIN",
+    "coded_copy",
     "decode",
     "decode_masked",
     "decoder_for",
@@ -107,7 +108,8 @@ def encode_value(value: Any, may_note: Callable[[], bool], kind: Any = Any, is_r
         return msgspec.Raw(value.noted(body, may_note))
     if (describe := describer_of(cls, kind is Any or kind is cls)) is None:
         return encode(value)
-    outer = known_forms.set(forms := {})
+    forms: Forms = {}
+    outer = known_forms.set(forms)
     try:
         try:
             note = describe(value, ANYTHING if kind is Any else expectation_of(kind))
@@ -134,7 +136,8 @@ def packed_value(value: object, may_note: Callable[[], bool], kind: Any = Any, i
     cls: Any = type(value)
     if describer_of(cls, kind is Any or kind is cls) is None:
         return encode_inline(value)
-    outer = known_forms.set(forms := {})
+    forms: Forms = {}
+    outer = known_forms.set(forms)
     try:
         note = note_of(value, kind, is_result)
         packed = encode_inline(value)
@@ -143,7 +146,7 @@ def packed_value(value: object, may_note: Callable[[], bool], kind: Any = Any, i
     return packed if note is None or not _may_note(may_note, forms) else with_note(packed, note)
 
 
-def _may_note(may_note: Callable[[], bool], forms: dict[int, tuple[Any, Any]]) -> bool:
+def _may_note(may_note: Callable[[], bool], forms: Forms) -> bool:
     """Return whether to write a note. Refuse a value with a codec, if its receiver would get the bare form."""
     if may_note():
         return True
@@ -153,6 +156,12 @@ def _may_note(may_note: Callable[[], bool], forms: dict[int, tuple[Any, Any]]) -
             hint="finish the upgrade; `fdn upgrade status` shows what is missing",
         )
     return False
+
+
+def coded_copy(value: Any) -> Any:
+    """Return the copy of a value with a codec that a receiver would get, or raise `BadRequest`."""
+    body = received_form(encode_value(value, always_note))
+    return decode(owned_parcel(body) if type(body) is Parcel else body)
 
 
 def _encode_parts(value: object) -> Any:

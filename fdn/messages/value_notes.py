@@ -27,7 +27,7 @@ from fdn.messages.expectations import (
 )
 from fdn.messages.pydantic_models import is_model, is_pydantic_dataclass, model_dump, plan_of
 from fdn.values.arrays import plain_scalar
-from fdn.values.codecs import Codec, codec_of
+from fdn.values.codecs import Codec, codec_of, known_forms
 from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.type_notes import Note, NoteKind, TextKind
 from fdn.values.unset_marks import MAPS, SCALARS
@@ -260,11 +260,12 @@ def _model_describer(cls: Any, has_typed_fields: bool) -> Callable[[Any, Note], 
     # A validator may give a field another type than its annotation has.
     needs_dump = is_checked or not plan.is_transparent or any(map(_lineage, plan.classes - {cls}))
 
-    def describe(model: Any, note: Note) -> Note:
+    def describe(model: Any, given: Note) -> Note:
         if cls.__pydantic_root_model__:
             note_of(model.root, cls.model_fields["root"].annotation)  # only for its refusals
         note = _note_of(model_dump(model), ANYTHING)
-        if is_checked:
+        # pydantic's dump converts the classes that it knows, such as `Fraction`, although they have a codec.
+        if is_checked or (known_forms.get(None) and note != given):
             require_round_trip(model, note)
         return note
 

@@ -8,15 +8,16 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from fdn.values.imported_modules import imported
-from fdn.values.redaction import redacted
 
-__all__ = ("PROTOBUF", "TENSOR", "Codec", "add", "codec_named", "codec_of", "known_forms")
+__all__ = ("PROTOBUF", "TENSOR", "Codec", "Forms", "add", "codec_named", "codec_of", "known_forms")
 
 TENSOR: Final = "torch.Tensor"
 PROTOBUF: Final = "protobuf:"  # followed by the full name of a message
 
-# While a value is sent: each of its parts that has a codec, with its form, by `id`. So an encoder runs once.
-known_forms: Final[contextvars.ContextVar[dict[int, tuple[Any, Any]]]] = contextvars.ContextVar("known_forms")
+type Forms = dict[int, tuple[Any, Any]]  # values and their forms, by the value's `id`
+
+# The parts of the value that is being sent, so that an encoder runs once for each.
+known_forms: Final[contextvars.ContextVar[Forms]] = contextvars.ContextVar("known_forms")
 
 
 class Codec(NamedTuple):
@@ -107,4 +108,6 @@ def _serialized(message: Any) -> bytes:
 
 
 def _reason(error: Exception) -> str:
+    from fdn.values.redaction import redacted  # imported late, for a client's start
+
     return redacted(str(error) if type(error) in (TypeError, ValueError) else repr(error))

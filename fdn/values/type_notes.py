@@ -23,6 +23,7 @@ __all__ = (
     "NoteKind",
     "TextKind",
     "always_note",
+    "compared_form",
     "is_noted",
     "may_have_notes",
     "never_note",
@@ -80,6 +81,9 @@ class NoteKind:
     CODED: Final = 28  # (kind, the note of a value's form, the name of its codec); see `fdn.values.codecs`
 
 
+_CODED_HEAD: Final = bytes((0x93, NoteKind.CODED))  # an array of three that begins with this kind
+
+
 def never_note() -> bool:
     """The gate of a cluster whose upgrade is not confirmed."""
     return False
@@ -125,19 +129,24 @@ def read_note(packed: bytes) -> Note:
     return _msgpack().unpackb(packed, use_list=False)
 
 
-def without_notes(packed: Any) -> bytes:
+def compared_form(packed: Any) -> bytes:
+    """Do `without_notes` for a comparison. A value with a codec becomes `[note, body]`, because forms may coincide."""
+    return without_notes(packed, keeps_codecs=True)
+
+
+def without_notes(packed: Any, *, keeps_codecs: bool = False) -> bytes:
     """Return MessagePack with each noted value replaced by its body. Invalid MessagePack is returned unchanged."""
     data = bytes(packed)
     if not may_have_notes(data):
         return data
     try:
         view = memoryview(data)
-        return b"".join([view[start:end] for start, end in plain_spans(view)])
+        return b"".join([view[start:end] for start, end in plain_spans(view, 0, keeps_codecs)])
     except ValueError, RecursionError:
         return data
 
 
-def plain_spans(packed: memoryview, offset: int = 0) -> Iterator[tuple[int, int]]:
+def plain_spans(packed: memoryview, offset: int = 0, keeps_codecs: bool = False) -> Iterator[tuple[int, int]]:
     """Yield the ranges of MessagePack that remain without its notes. `offset` is added to each position.
 
     Raises:
@@ -147,10 +156,12 @@ def plain_spans(packed: memoryview, offset: int = 0) -> Iterator[tuple[int, int]
     for start, end in sized_tokens(packed):
         if is_noted(packed, start, end):
             yield offset + done, offset + start
-            body = split_packed_note(packed[start:end])[1]
+            note, body = split_packed_note(packed[start:end])
             _require_one_value(body)
             begin = offset + end - len(body)
-            yield from plain_spans(body, begin) if may_have_notes(body) else ((begin, offset + end),)
+            if keeps_codecs and _CODED_HEAD in note:
+                yield offset + start + _HEAD_BYTES - 1, begin
+            yield from plain_spans(body, begin, keeps_codecs) if may_have_notes(body) else ((begin, offset + end),)
             done = end
     yield offset + done, offset + len(packed)
 

@@ -8,10 +8,12 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.messages.payloads import coded_copy
 from fdn.messages.unset_fields import is_model_instance
 from fdn.transports.buffer_ownership import can_change
 from fdn.transports.parcel import ATTACHED_BYTES_MIN
 from fdn.values.arrays import is_array
+from fdn.values.codecs import codec_of
 from fdn.values.unset_marks import MAPS
 
 __all__ = ("snapshot",)
@@ -57,7 +59,7 @@ def _copy(value: Any) -> Any:
         return _copy_fields(value, [it.name for it in kind.__attrs_attrs__], object.__setattr__)
     if is_model_instance(value):
         return _copy_fields(value, vars(value), object.__setattr__)
-    return value
+    return coded_copy(value) if codec_of(kind) else value
 
 
 def _copies(values: Iterable[Any]) -> Iterable[Any]:

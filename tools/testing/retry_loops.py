@@ -149,8 +149,4 @@ def _sleeps(node: ast.AST) -> bool:
 
 if __name__ == "__main__":
     if found := list(violations(Path("fdn"))):
-        sys.exit(
-            "\n".join(
-                [*found, "Use the port or fdn.system_requests.retry.with_retries; see CONTRIBUTING.md."]
-            )
-        )
+        sys.exit("\n".join([*found, "Use the port or fdn.system_requests.retry.with_retries; see CONTRIBUTING.md."]))

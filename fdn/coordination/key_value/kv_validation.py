@@ -8,6 +8,7 @@ from typing import Any, ClassVar, Final, Protocol, TypeAlias
 
 from fdn.errors import BadRequest
 from fdn.values.arrays import plain_integer
+from fdn.values.codecs import codec_of
 from fdn.values.durations import NO_LIMIT_S, Duration, refuse_months, to_seconds
 from fdn.values.raw_values import EXPIRY_PREFIX, bytes_of, is_sequence_mark, valid_text
 
@@ -66,7 +67,9 @@ Storable: TypeAlias = bytes | bytearray | memoryview | str | _Struct | _Dataclas
 def is_typed(value: Any) -> bool:
     """Return whether a value is stored as JSON."""
     kind = type(value)
-    return kind not in (bytes, str) and not hasattr(kind, "__bytes__") and any(hasattr(kind, it) for it in _TYPED)
+    if kind in (bytes, str):
+        return False
+    return bool(codec_of(kind)) or (not hasattr(kind, "__bytes__") and any(hasattr(kind, it) for it in _TYPED))
 
 
 def encode_value(value: Any, may_omit: bool) -> bytes:

@@ -307,7 +307,7 @@ def _form_schema(codec: str) -> Schema:
     """Return the schema of a codec's forms. Only those of the built-in codecs are known."""
     if codec.startswith(PROTOBUF):
         return scalar_schemas.bytes_of(None, None)
-    return _array() if codec == TENSOR else {}
+    return {"anyOf": [_array(), {"type": "object"}]} if codec == TENSOR else {}  # see `fdn.values.tensors`
 
 
 def _tuple(items: list[Schema], required: int, *, is_closed: bool = True) -> Schema:

@@ -33,7 +33,7 @@ from fdn.migrations.actors import has_digest_with_marks
 from fdn.services.actors.inner_calls import origin_prefix
 from fdn.services.actors.messages import INNER_PREFIX, ActorCall, KeptReply, TaskKey, pack
 from fdn.services.actors.settings import ActorSettings
-from fdn.values.type_notes import may_have_notes, without_notes
+from fdn.values.type_notes import compared_form, may_have_notes
 from fdn.values.unset_marks import TEXT_MARK, without_marks
 
 __all__ = ("KeptReplies", "renewed")
@@ -113,11 +113,11 @@ class KeptReplies:
     def digest_of(self, call: ActorCall, method: str, arguments: dict[str, bytes]) -> int:
         """Return the checksum of a call's method and arguments.
 
-        The checksum ignores type notes. For a user's id, it also ignores the marks of unset fields and secrets, because
-        several callers may share that id.
+        The checksum ignores the type notes that name no codec. For a user's id, it also ignores the marks of unset
+        fields and secrets, because several callers may share that id.
         """
         if may_have_notes(packed := pack((method, arguments))):
-            packed = pack((method, {name: without_notes(it) for name, it in arguments.items()}))
+            packed = pack((method, {name: compared_form(it) for name, it in arguments.items()}))
         digest = zlib.crc32(packed)
         # A non-zero `number` means a handle's own id, which only one caller uses.
         if call.number or not TEXT_MARK.search(packed):

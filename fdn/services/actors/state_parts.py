@@ -17,7 +17,7 @@ from fdn.messages.payloads import packed_value
 from fdn.messages.read_back import is_record
 from fdn.services.actors.type_notes import decode_writable
 from fdn.values.arrays import is_array, is_array_type
-from fdn.values.codecs import codec_of
+from fdn.values.codecs import TENSOR, codec_of
 from fdn.values.type_notes import always_note
 from fdn.values.unset_marks import MAPS, SCALARS
 
@@ -252,4 +252,6 @@ def _traits(kind: Any) -> tuple[bool, Collection[str] | None]:
     if hasattr(kind, "__pydantic_fields__"):
         # An excluded field may lead back to its model.
         return not kind.model_config.get("frozen"), [name for name, it in kind.model_fields.items() if not it.exclude]
+    if (codec := codec_of(kind)) is not None:  # only an immutable class is hashed by its value
+        return codec.name == TENSOR or kind.__hash__ in (None, object.__hash__), None
     return issubclass(kind, _MUTABLE) or any(map(is_array_type, kind.__mro__)), None

@@ -15,6 +15,7 @@ from msgspec import inspect as kinds
 
 from fdn.messages.expectations import is_record
 from fdn.messages.pydantic_models import is_model
+from fdn.values.codecs import codec_of
 
 __all__ = (
     "ANY",
@@ -61,8 +62,8 @@ class WireShape(msgspec.Struct, frozen=True, omit_defaults=True):
     """A type as MessagePack carries it.
 
     Attributes:
-        kind: A scalar such as `int`, or `any`, `choice`, `union`, `list`, `dict`, `record` or `tuple`.
-        name: The name of the class, for messages.
+        kind: A scalar such as `int`, or `any`, `choice`, `union`, `list`, `dict`, `record`, `tuple` or `codec`.
+        name: The name of the class, for messages; or that of the codec.
         items: The alternatives of a union, the item of a list, or the key and the value of a dict.
         fields: The fields of a record, or the positions of a tuple.
         values: The values of a choice: an Enum, a Literal, or a constant.
@@ -159,6 +160,8 @@ def _shape(info: Any, within: tuple[type, ...]) -> WireShape:
             kind = "tuple" if getattr(info, "array_like", is_tuple) else "record"
             omits = isinstance(info, kinds.StructType) and cls.__struct_config__.omit_defaults
             return WireShape(kind, cls.__name__, fields=tuple(fields), is_closed=is_closed, omits_defaults=omits)
+        case kinds.CustomType() if codec := codec_of(typing.get_origin(cls) or cls):
+            return WireShape("codec", codec.name)
         case kinds.CustomType() if is_model(cls):
             return _model_shape(cls, (*within, cls))
     return ANY
@@ -228,7 +231,7 @@ def shape_mismatches(sent: WireShape, accepted: WireShape, path: str) -> Iterato
     if sent.kind == "union":
         for each in sent.items:
             yield from shape_mismatches(each, accepted, path)
-    elif sent.kind == "choice":
+    elif sent.kind == "choice" and accepted.kind != "codec":
         if refused := [repr(value) for value in sent.values if not _accepts_value(accepted, value)]:
             yield f"{path} can be {', '.join(refused)}, which {accepted} does not accept"
         yield from _swapped_members(sent, accepted, path)
@@ -238,6 +241,10 @@ def shape_mismatches(sent: WireShape, accepted: WireShape, path: str) -> Iterato
             # no alternative fits, so report the closest one of the same kind
             alike = [found for each, found in reasons if each.kind == sent.kind]
             yield from min(alike, key=len, default=[f"{path} is sent as {sent}, and read as {accepted}"])
+    elif "codec" in (sent.kind, accepted.kind):
+        # Any plain type but None may be a codec's form.
+        if (sent.kind == accepted.kind and sent.name != accepted.name) or NONE in (sent, accepted):
+            yield f"{path} is sent as {sent}, and read as {accepted}"
     elif sent.kind == accepted.kind:
         yield from _field_mismatches(sent, accepted, path)
         for one, other in zip(sent.items, accepted.items, strict=True):

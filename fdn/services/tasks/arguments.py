@@ -25,7 +25,7 @@ from fdn.services.tasks.canonical_values import COMPARED_BYTES_MAX, canonical, p
 from fdn.services.tasks.records import HEADER, QueuePolicy, TaskRecord
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewSchedule, NewTask, StoredFile
 from fdn.values.stored_arguments import NAMELESS, rebind, renamed_in_place
-from fdn.values.type_notes import may_have_notes, without_notes
+from fdn.values.type_notes import compared_form, may_have_notes, without_notes
 from fdn.values.unset_marks import without_marks
 
 __all__ = (
@@ -68,12 +68,12 @@ def rebind_packed(packed: bytes, stored: str, current: str) -> bytes:
 
 
 def as_declared(task: TaskRecord | NewTask | NewSchedule, policy: QueuePolicy, content: bytes = b"") -> bytes:
-    """Return the plain form of a task's arguments, as the declared function takes them if it does.
+    """Return the `compared_form` of a task's arguments, as the declared function takes them if it does.
 
     A new parameter stands for a lost one at its position, so that a parked task keeps its keys.
     `content` is that of the task's file. Without it, a task with a file gives its outline.
     """
-    plain = without_notes(content or task.packed)
+    plain = compared_form(content or task.packed)
     # The plain form of a very large submission may also lack its marks.
     if content and not isinstance(task, NewSchedule) and len(plain) > _size_of(task):
         plain = without_marks(plain)
@@ -84,8 +84,8 @@ def as_declared(task: TaskRecord | NewTask | NewSchedule, policy: QueuePolicy, c
 
 
 def have_equal_bytes(one: bytes, other: bytes) -> bool:
-    """Return whether two encodings of arguments differ at most in their notes."""
-    return one == other or without_notes(one) == without_notes(other)
+    """Return whether two encodings of arguments differ at most in notes that name no codec."""
+    return one == other or compared_form(one) == compared_form(other)
 
 
 def has_equal_arguments(known: TaskRecord | NewTask, task: NewTask, policy: QueuePolicy) -> bool:
@@ -241,6 +241,8 @@ def _have_equal_noted_values(known: TaskRecord | NewTask, task: NewTask) -> bool
     """Compare arguments with their notes, which reveal the sets that have no annotation. Each process has its order."""
     if known.parameters != task.parameters or not (may_have_notes(known.packed) and may_have_notes(task.packed)):
         return False
+    if any(compared_form(it.packed) != without_notes(it.packed) for it in (known, task)):  # a leader runs no codec
+        return False
     with contextlib.suppress(ValueError, TypeError, RecursionError):  # an array has no truth value
         return bool(PLAIN.decode(known.packed) == PLAIN.decode(task.packed))
     return False
@@ -254,7 +256,7 @@ def _digest(value: Any, size: int) -> str:
 def _digest_of(task: TaskRecord | NewTask) -> bytes:
     """Return the digest of the arguments' plain form, whether they are inline or in a file."""
     if task.file is None:
-        return hashlib.sha256(without_notes(task.packed)).digest()
+        return hashlib.sha256(compared_form(task.packed)).digest()
     return task.file.plain_digest or task.file.digest
 
 

@@ -6,6 +6,8 @@ import uuid
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
+import msgspec
+
 from fdn.errors import BadRequest
 from fdn.messages.post_decode import FILLED
 from fdn.migrations.dataclass_defaults import classes_in, filled_defaults
@@ -23,7 +25,7 @@ from fdn.services.tasks.submitting_run import mark_submitter
 from fdn.services.tasks.value_encoding import EncodedTask, noted_arguments
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.entropy import random_bytes, wall_ms
-from fdn.values.type_notes import without_notes
+from fdn.values.type_notes import compared_form, without_notes
 from fdn.values.unset_marks import without_marks
 
 __all__ = (
@@ -229,7 +231,7 @@ def _set_merge_and_expiry(
             raise BadRequest(f"expires={expires!r} is more than 30 years", hint="pass a point in time as a datetime")
 
 
-def _apply_declared_options(task: NewTask, definition: TaskDefinition) -> None:
+def _apply_declared_options(task: EncodedTask, definition: TaskDefinition) -> None:
     """Apply the function's declared times and unique key, because the leader may not know the options yet.
 
     A stub does not know the declared key, so it leaves the key of a debounced submission to the leader.
@@ -238,10 +240,12 @@ def _apply_declared_options(task: NewTask, definition: TaskDefinition) -> None:
     apply_declared_times(task, policy)
     # A stub has neither an `app` nor, unlike a Django task, a `queue_of`.
     is_keyed = policy.unique is not None or (task.debounce_s is not None and bool(definition.app or policy.queue_of))
-    if task.unique is True:
-        task.unique = unique_key(task, task.packed, policy, ())
-    elif not task.unique and is_keyed:
-        task.unique = unique_key(task, task.packed, policy, policy.unique or ())
+    if task.unique is True or (not task.unique and is_keyed):
+        # The plain form lacks the names of codecs.
+        has_codecs = compared_form(task.noted) != without_notes(task.noted)
+        keyed = msgspec.structs.replace(task, packed=task.noted) if has_codecs else task
+        parameters = () if task.unique is True else policy.unique or ()
+        task.unique = unique_key(keyed, compared_form(keyed.packed), policy, parameters)
 
 
 def _read_start(name: str, at: StartTime, now: float) -> float:

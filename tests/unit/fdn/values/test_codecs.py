@@ -1,17 +1,24 @@
 """Registered classes: what `sim values` does not draw. It sends them on each carrier."""
 
 from decimal import Decimal
+from fractions import Fraction
+from typing import Any
 
 import msgspec
 import numpy
+import pydantic
 import pytest
 
 import fdn
+from fdn.errors import from_wire, to_wire
 from fdn.messages import payloads
+from fdn.messages.attachments import with_own_buffers
 from fdn.messages.value_notes import describer_of
+from fdn.services.code.shapes import shape_mismatches, shape_of_type
 from fdn.testing import Cluster, virtual
 from fdn.values import codecs
 from fdn.values.type_notes import always_note, never_note, without_notes
+from fdn.workers.snapshots import snapshot
 
 
 class Money:
@@ -113,3 +120,70 @@ def test_a_value_that_cannot_arrive_is_refused():
 def test_a_wrong_registration_is_refused(cls, name, reason):
     with pytest.raises(fdn.ConfigError, match=reason):
         fdn.register_codec(cls, name, encode=repr, decode=repr)
+
+
+@virtual
+async def test_two_classes_with_one_form_are_two_values():
+    fdn.register_codec(Weight, "shop.Weight", encode=lambda it: it.amount, decode=Weight)
+    app = fdn.App()
+
+    @app.task
+    async def name_of(value):
+        return type(value).__name__
+
+    @app.actor("scale")
+    class Scale:
+        state: list[Money]
+
+        async def take(self, value):
+            pass
+
+        async def share(self):
+            self.state += [Money(1)] * 2
+
+    async with Cluster(1, app=app) as cluster:
+        node = cluster[0]
+        runs = [await node.submit(name_of, it, unique=True, after=1) for it in (Money(1), Weight(1), Money(1))]
+        assert [await it.result() for it in runs] == ["Money", "Weight", "Money"]
+        assert runs[0].id == runs[2].id
+        for send in (lambda it: node.submit(name_of, it, id="1"), node.actor(Scale, "a", id="1").take):
+            await send(Money(1))
+            await send(Money(1))
+            with pytest.raises(fdn.Conflict):
+                await send(Weight(1))
+        with pytest.raises(fdn.BadRequest, match="are one object"):
+            await node.actor(Scale, "a").share()
+        await node.kv.put("price", Money(Decimal("1.50")))
+        assert (await node.kv.get("price", returns=Money)).amount == Decimal("1.50")
+
+
+@pytest.mark.parametrize("copy_of", [snapshot, with_own_buffers])
+def test_a_value_that_is_encoded_later_has_its_own_memory(copy_of):
+    fdn.register_codec(Weight, "shop.Weight", encode=lambda it: Price(it.amount), decode=lambda it: Weight(it["net"]))
+    weight = Weight(numpy.zeros(100_000))
+    [own] = copy_of([weight])
+    weight.amount += 1
+    assert not own.amount.any()
+
+
+def test_a_model_whose_dump_would_bypass_the_codec_is_refused():
+    fdn.register_codec(Fraction, "Fraction", encode=Fraction.as_integer_ratio, decode=lambda it: Fraction(*it))
+    typed, untyped = (pydantic.create_model("Share", of=(it, ...)) for it in (Fraction, Any))
+    assert read(sent(typed(of=Fraction(1, 2))), typed).of == Fraction(1, 2)
+    with pytest.raises(fdn.BadRequest, match="annotate that place as Fraction"):
+        sent(untyped(of=Fraction(1, 2)))
+
+
+def test_a_relay_without_the_registration_passes_an_errors_value_on():
+    body = to_wire(fdn.Conflict("too dear", price=Money(1)))
+    codec = codecs._by_name.pop("shop.Money")
+    relayed = to_wire(from_wire(body))
+    codecs.add(codec)
+    assert from_wire(relayed).facts["price"].amount == 1
+
+
+def test_another_codec_breaks_a_build():
+    fdn.register_codec(Weight, "shop.Weight", encode=lambda it: it.amount, decode=Weight)
+    accepted = (Money, Money | None, int, Weight, Weight | None)
+    breaks = [any(shape_mismatches(shape_of_type(Money), shape_of_type(it), "$")) for it in accepted]
+    assert breaks == [False, False, False, True, True]
