@@ -72,6 +72,7 @@ class CallAttempts:
         self._began_at = self._ends_at = self._deadline_at = math.inf
         self._polls = 0
         self._is_abandoned = False
+        self._encoded: tuple[object, Any] | None = None  # the payload, and its body
 
     def begin(self) -> None:
         """Start the time limits. The deadline of the running code applies from here on."""
@@ -83,6 +84,12 @@ class CallAttempts:
     def left_s(self) -> float:
         """Return the time limit of the current attempt."""
         return max(min(self._ends_at, self._deadline_at) - self._clock(), _LEFT_S_MIN)
+
+    def body_of(self, payload: object, encode: Callable[[Any], Any]) -> Any:
+        """Encode a payload once for all attempts, so that its later changes do not reach the handler."""
+        if self._encoded is None or self._encoded[0] is not payload:  # an interceptor may replace it
+            self._encoded = payload, encode(payload)
+        return self._encoded[1]
 
     def abandon(self) -> None:
         """Allow no further attempt."""

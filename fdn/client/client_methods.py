@@ -279,7 +279,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         def open_call() -> Steps[Pending]:
             return self._operations.open(
                 target,
-                payload,
+                payload if attempts is None else self._body_for(attempts, target, payload),
                 timeout=first if attempts is None else attempts.left_s(),
                 headers=headers,
                 streams_reply=True,

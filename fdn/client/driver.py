@@ -18,7 +18,7 @@ from fdn.client.bodies import Body, Decode, plain
 from fdn.client.client_operations import ClientOperations, Steps
 from fdn.client.client_reference import ClientReference
 from fdn.client.client_stops import ClientStops
-from fdn.client.codec import Meta
+from fdn.client.codec import Encoded, Meta
 from fdn.client.connection import Phase
 from fdn.client.core import Core
 from fdn.client.environment import (
@@ -348,6 +348,9 @@ class Driver:
             rand=self._operations._rand,
         )
 
+    def _body_for(self, attempts: "CallAttempts", target: str, payload: Any) -> Any:
+        return attempts.body_of(payload, lambda it: Encoded(self._operations.body_of(target, it)))
+
     async def _call_waiting(
         self,
         target: str,
@@ -367,6 +370,7 @@ class Driver:
         attempts = self._attempts_of(target, wait, retry, timeout_s, items)
         if attempts.waits:
             meta[Meta.WAITS] = True
+        payload = self._body_for(attempts, target, payload)
 
         async def attempt() -> Any:
             left_s = attempts.left_s()

@@ -38,6 +38,8 @@ from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.scopes.context import Scope, joined, nested, scope_var, with_headers
 from fdn.scopes.scope_blocks import ScopeBlock
 from fdn.settings.policy import Policy, with_balance
+from fdn.transports.buffer_ownership import owned_parcel
+from fdn.transports.parcel import Parcel
 from fdn.values.argument_notes import payload_of
 from fdn.values.arrays import plain_integer
 from fdn.values.durations import Duration, positive_seconds, to_seconds
@@ -539,11 +541,12 @@ class NodeCallMethods(Assembly):
                 return call(out.target, out.payload, out.timeout_s, decoder, tries, out.options)
             attempts = self._attempts_of(out.target, wait, tries, out.timeout_s or self.settings.calls.timeout_s, None)
             once = tries and _retry_of(0)  # `attempts` makes the retries
+            body = self._body_for(attempts, out.target, out.payload)
             return self._repeat(
                 attempts,
                 out.target,
                 out.options,
-                lambda: call(out.target, out.payload, attempts.left_s(), decoder, once, out.options),
+                lambda: call(out.target, body, attempts.left_s(), decoder, once, out.options),
             )
 
         outgoing = Outgoing(target, payload, is_call=True, timeout_s=timeout, options=options)
@@ -564,6 +567,15 @@ class NodeCallMethods(Assembly):
             sleep=self._caller.sleep,
             rand=self._caller.rng.random,
         )
+
+    def _body_for(self, attempts: "CallAttempts", target: str, payload: Any) -> Any:
+        """Return what each attempt sends. The payload stays unencoded while its encoding could lose type notes."""
+
+        def encode(value: Any) -> Any:
+            body = self._caller.checked_body(target, value)
+            return owned_parcel(body) if type(body) is Parcel else body
+
+        return attempts.body_of(payload, encode) if self._caller.may_note() else payload
 
     async def _repeat(
         self, attempts: "CallAttempts", target: str, options: SendOptions | None, send: Callable[[], Awaitable[T]]
@@ -602,8 +614,10 @@ class NodeCallMethods(Assembly):
             return self._resilient.get().open(target, send, options, policy)
 
         def open_one(target: str, payload: Any, options: SendOptions | None) -> Awaitable[OpenCall]:
-            send = functools.partial(open_once, target, payload, options)
-            return send() if attempts is None else self._repeat(attempts, target, options, send)
+            if attempts is None:
+                return open_once(target, payload, options)
+            send = functools.partial(open_once, target, self._body_for(attempts, target, payload), options)
+            return self._repeat(attempts, target, options, send)
 
         if not self._interceptors:
             return await open_one(target, payload, options)

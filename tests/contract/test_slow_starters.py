@@ -181,6 +181,21 @@ async def it_names_the_slot_that_a_stream_has_waited_for(caller, host):
     assert len(runs) == 3
 
 
+async def it_sends_the_payload_as_it_was_when_the_wait_began(caller, host):
+    async def total(parts: list[bytes], numbers: AsyncIterator[int]):
+        return parts[0][0]
+
+    for size, handler, options in (1, lambda parts: parts[0][0], {}), (1 << 17, total, {"items": []}):
+        buffer = bytearray(size)
+        sends = caller.call, caller.only_item
+        waiting = asyncio.gather(*(send([buffer], wait="1m", **options) for send in sends))
+        await asyncio.sleep(0.6)
+        buffer[0] = 1
+        async with await host.serve(caller.name, handler):
+            assert await waiting == [0, 0]
+        await until(lambda: not caller.cluster["n3"].registry.instances(caller.name))
+
+
 CASES = [it for name, it in list(globals().items()) if name.startswith("it_")]
 
 
