@@ -158,7 +158,8 @@ def _shape(info: Any, within: tuple[type, ...]) -> WireShape:
             is_tuple = isinstance(info, kinds.NamedTupleType)
             is_closed = getattr(info, "forbid_unknown_fields", is_tuple)
             kind = "tuple" if getattr(info, "array_like", is_tuple) else "record"
-            omits = isinstance(info, kinds.StructType) and cls.__struct_config__.omit_defaults
+            unbound: Any = typing.get_origin(cls) or cls  # `Page` for `Page[int]`
+            omits = isinstance(info, kinds.StructType) and unbound.__struct_config__.omit_defaults
             return WireShape(kind, cls.__name__, fields=tuple(fields), is_closed=is_closed, omits_defaults=omits)
         case kinds.CustomType() if codec := codec_of(typing.get_origin(cls) or cls):
             return WireShape("codec", codec.name)

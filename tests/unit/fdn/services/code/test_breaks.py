@@ -82,6 +82,10 @@ def test_a_renamed_field_with_a_default_is_named(fields, reasons):
     assert [*shape_mismatches(sent, accepted, "order")] == reasons
 
 
+class Page[T](msgspec.Struct, omit_defaults=True):
+    limit: T | None = None
+
+
 def finish(**members: Any) -> Any:
     return enum.Enum("Finish", members)
 
@@ -106,6 +110,7 @@ def sampling(default: Any, *, omits: bool = True, kind: Any = Any, name: str = "
         (sampling([]), sampling(None), "left out when it is []"),
         (sampling(16), sampling(msgspec.UNSET), "read as UNSET"),
         (sampling(16), pydantic.create_model("Sampling", limit=(int, 256)), "read as 256"),
+        (Page[int], sampling(1), "left out when it is null"),
         (sampling(16, omits=False), sampling(256, omits=False), ""),
         (sampling(16), sampling(16, omits=False), ""),
         (sampling(16), sampling(16.0), ""),
