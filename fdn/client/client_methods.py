@@ -271,7 +271,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         attempts = None
         if wait is not False or retry is not None:
             first_s = self._operations.timeout_s if first is None else positive_seconds("timeout", first)
-            attempts = self._attempts_of(target, wait, retry, first_s, items)
+            attempts = self._attempts_of(target, wait, retry, first_s, items, meta)
             attempts.begin()  # takes the deadline of this code, which need not be the reader
             if attempts.waits:
                 meta[Meta.WAITS] = True

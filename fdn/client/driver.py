@@ -154,6 +154,7 @@ class Driver:
         self._operations.progress_timeout_s = timeout if is_default_timeout else 0.0
         self._publishing = PublishOperations(self._operations, self._clock)
         self._is_direct = direct
+        self._pollers: weakref.WeakValueDictionary[tuple[str, str | None], CallAttempts] = weakref.WeakValueDictionary()
         self._group_readers: weakref.WeakSet[Any] = weakref.WeakSet()  # the subscriptions with a `queue`
         self._handling_subscriptions: weakref.WeakSet[Any] = weakref.WeakSet()  # those whose handlers run in tasks
         self._reference: ClientReference[Any] = ClientReference(self)
@@ -333,7 +334,7 @@ class Driver:
         """Replace the locks at a child's first use, because a gevent worker patches `threading` after its fork."""
 
     def _attempts_of(
-        self, target: str, wait: bool | Duration, retry: object, timeout_s: float, items: object
+        self, target: str, wait: bool | Duration, retry: object, timeout_s: float, items: object, meta: dict[int, Any]
     ) -> "CallAttempts":
         from fdn.client.call_attempts import CallAttempts
 
@@ -346,6 +347,8 @@ class Driver:
             clock=self._clock,
             sleep=lambda seconds: self._await_steps(self._operations.back_off(seconds)),
             rand=self._operations._rand,
+            match=meta.get(Meta.MATCH),
+            pollers=self._pollers,
         )
 
     def _body_for(self, attempts: "CallAttempts", target: str, payload: Any) -> Any:
@@ -367,7 +370,7 @@ class Driver:
         if channel != "data":
             raise BadRequest(f"the call of {target} has channel={channel!r} and wait=", hint="omit one of the two")
         timeout_s = self._operations.timeout_s if timeout is None else positive_seconds("timeout", timeout)
-        attempts = self._attempts_of(target, wait, retry, timeout_s, items)
+        attempts = self._attempts_of(target, wait, retry, timeout_s, items, meta)
         if attempts.waits:
             meta[Meta.WAITS] = True
         payload = self._body_for(attempts, target, payload)

@@ -14,6 +14,8 @@ import msgspec
 import pytest
 
 import fdn
+from fdn.calls.readiness import require_healthy
+from fdn.forwarding import call_gateway
 from fdn.testing import until
 from tests.contract.differences import CLASSES
 from tests.contract.forms import PATIENCE_S
@@ -273,6 +275,26 @@ def test_a_call_with_retry_and_wait_outlives_its_only_instance(stage, kind):
         assert await waiting == ["next", "next"]
 
     play(stage, kind, "Client", case)
+
+
+def test_a_clients_waiting_calls_do_not_each_resend_their_payload(stage, monkeypatch):
+    attempts = []
+    monkeypatch.setattr(call_gateway, "require_healthy", lambda *it: (attempts.append(None), require_healthy(*it)))
+
+    async def case(caller, host):
+        async def slow():
+            begun.append(None)
+            await until(lambda: len(begun) == 19)
+
+        begun = []
+        waiting = [asyncio.ensure_future(send(wait="1m")) for send in (caller.call, caller.stream) * 10]
+        await asyncio.sleep(4)
+        assert len(attempts) < 100
+        waiting.pop().cancel()
+        await caller.serve(host, slow, concurrency=19)
+        await asyncio.gather(*waiting)
+
+    play(stage, "Client", "Node", case)
 
 
 @pytest.mark.parametrize("kind", ["Node", "Client"])
