@@ -12,8 +12,8 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import ConfigError
-from fdn.messages.attachments import with_own_buffers
 from fdn.messages.interceptors import FunctionRun, RunKind
+from fdn.messages.own_buffers import with_own_buffers
 from fdn.runner.function_runner import Runner
 from fdn.runner.run_hooks import host_classes, wraps_async
 from fdn.runner.time_limit import can_be_cancelled, with_thread_time_limit, with_time_limit

@@ -12,8 +12,8 @@ from typing import Any
 
 from fdn.events.event_handlers import AnnotatedHandler, Receiver
 from fdn.events.queue import Gap
-from fdn.messages.attachments import with_own_buffers
 from fdn.messages.interceptors import Dispatch, Incoming, Interceptor, Outgoing, compose_dispatch, compose_send
+from fdn.messages.own_buffers import with_own_buffers
 from fdn.runtime.data.send_options import SendOptions
 from fdn.scopes.context import context_of, get_scope, headers
 from fdn.values.argument_notes import payload_of

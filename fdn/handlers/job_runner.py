@@ -16,11 +16,11 @@ from fdn.handlers.request_stream import RequestItems
 from fdn.handlers.result_encoder import ResultEncoder
 from fdn.handlers.services import Method, Relay
 from fdn.handlers.stream_flow_control import StreamSender
-from fdn.messages.attachments import with_own_buffers
 from fdn.messages.conflation import Series
 from fdn.messages.delivery_receipt import Receipt, attempt_of
 from fdn.messages.interceptors import Dispatch, FunctionRun, Incoming, Interceptor, compose_dispatch
 from fdn.messages.observers import Activity, Observer, end, report_fault
+from fdn.messages.own_buffers import with_own_buffers
 from fdn.messages.payloads import encode_value
 from fdn.messages.retries_argument import retries_of
 from fdn.metrics.error_share import is_handler_fault

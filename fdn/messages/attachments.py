@@ -18,28 +18,33 @@ import msgspec
 
 from fdn.messages.blob import Blob
 from fdn.messages.blob_reference import EXT_BLOB, pack_reference, unpack_reference
-from fdn.messages.encoding import array_ext, encode_inline, to_encodable
+from fdn.messages.encoding import array_ext, to_encodable
 from fdn.messages.type_descriptions import describe, types_in
-from fdn.messages.unset_fields import is_model_instance
-from fdn.messages.value_notes import note_of
-from fdn.transports.buffer_ownership import can_change
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, EXT_ARRAY, EXT_BUFFER, Buffer, Parcel, attachment_taker, index_of
 from fdn.values.arrays import is_array, rebuild
-from fdn.values.codecs import TENSOR, Codec, codec_of
-from fdn.values.type_notes import EXT_NOTED, with_note
+from fdn.values.codecs import Codec, codec_of
+from fdn.values.type_notes import EXT_NOTED
 
-__all__ = ("TooLarge", "contiguous", "encode_hook", "on_ext", "on_ext_writable", "pack", "unpack", "with_own_buffers")
+__all__ = (
+    "BUFFERS",
+    "PartExtractor",
+    "TooLarge",
+    "contiguous",
+    "encode_hook",
+    "on_ext",
+    "on_ext_writable",
+    "pack",
+    "unpack",
+)
 
 _ATTACHMENTS_MAX: Final = 60  # for one payload; further parts stay in the MessagePack. The wire allows 64.
 # values of one payload that are searched for parts, so that a million numbers cost no time
 _SCANNED_MAX: Final = 4096
-# the same limit for `with_own_buffers`; it is lower because that also runs on small results
-_COPY_SCANNED_MAX: Final = 128
 _plain = msgspec.msgpack.Decoder()
 _BUFFER_TYPES: Final = (memoryview, bytes, Any)
 # The `take` of a body without attachments.
 _NOTHING: Final = attachment_taker(())
-_BUFFERS: Final = (bytes, bytearray, memoryview, array.array)
+BUFFERS: Final = (bytes, bytearray, memoryview, array.array)
 
 T = TypeVar("T")
 
@@ -68,8 +73,8 @@ def pack(value: Any) -> msgspec.Raw | Parcel:
     Raises:
         TypeError, ValueError, OverflowError, RecursionError: The value holds something that cannot be sent.
     """
-    packing = _PartExtractor()
-    if type(value) in _BUFFERS:
+    packing = PartExtractor()
+    if type(value) in BUFFERS:
         view = _octets(value)
         if len(view) >= ATTACHED_BYTES_MIN:
             return Parcel.of_buffer(view)
@@ -138,15 +143,10 @@ def _read_noted(data: memoryview, ext_hook: Callable[[int, memoryview], Any]) ->
 
 def contiguous(value: Any) -> Any:
     """Return `value` with a copy of each memoryview that is not contiguous."""
-    return _PartExtractor(attachments_max=0).replace_parts(value)
+    return PartExtractor(attachments_max=0).replace_parts(value)
 
 
-def with_own_buffers(value: Any) -> Any:
-    """Return `value` with a copy of each changeable array and buffer, for a result that is encoded later."""
-    return _BufferCopier().replace_parts(value)
-
-
-class _PartExtractor:
+class PartExtractor:
     """The extraction of one value's large parts. `attachments` collects them.
 
     It takes two passes. msgspec encodes `bytes`, `bytearray` and `memoryview` itself, without calling a hook. So
@@ -165,7 +165,7 @@ class _PartExtractor:
         """Return `value` with an extension in place of each large buffer. Containers without one are not copied."""
         self._left -= 1
         kind = type(value)
-        if kind in _BUFFERS:
+        if kind in BUFFERS:
             view = _octets(value)
             if len(view) < ATTACHED_BYTES_MIN or len(self.attachments) >= self._attachments_max:
                 return value if kind is not memoryview else view
@@ -226,43 +226,6 @@ class _PartExtractor:
     def _attach(self, part: Buffer) -> int:
         self.attachments.append(part)
         return len(self.attachments) - 1
-
-
-class _BufferCopier(_PartExtractor):
-    """The traversal of `_PartExtractor`, which replaces each changeable buffer or array with a copy."""
-
-    def __init__(self) -> None:
-        self._left = _COPY_SCANNED_MAX
-
-    def replace_parts(self, value: Any) -> Any:
-        if is_array(value):
-            return value.copy("K") if can_change(value) else value
-        if type(value) is memoryview:
-            return memoryview(value.tobytes()) if can_change(value) else value
-        if type(value) in _BUFFERS:
-            return copy.copy(value)
-        if is_model_instance(value):
-            return self._replace_in_fields(value, tuple(vars(value)), object.__setattr__)
-        # The base class returns a changed tuple as a list, so the type is restored.
-        copied = super().replace_parts(value)
-        return tuple(copied) if type(value) is tuple else copied
-
-    def _replace_in_coded(self, value: Any, codec: Codec) -> Any:
-        try:
-            form = codec.form_of(value)
-            if (own := self.replace_parts(form)) is form:
-                return value
-            # A decoder expects its form as received, such as a record as a dict. A tensor's form is that already.
-            if codec.name != TENSOR:
-                own = msgspec.msgpack.decode(_noted(own), ext_hook=on_ext)
-            return codec.value_of(own)
-        except TypeError, ValueError:  # the encoding reports it, with the path
-            return value
-
-
-def _noted(form: Any) -> bytes:
-    packed = encode_inline(form)
-    return packed if (note := note_of(form)) is None else with_note(packed, note)
 
 
 def _size(value: Any) -> int:

@@ -40,12 +40,12 @@ def register_codec[T](cls: type[T], name: str, *, encode: Callable[[T], Any], de
     Raises:
         ConfigError: The name is invalid or belongs to another class, or fdn already carries the class.
     """
-    if not isinstance(cls, type) or not callable(encode) or not callable(decode):
+    if not all((isinstance(cls, type), callable(encode), callable(decode))):
         raise ConfigError(
             f"register_codec({cls!r:.80}, ...) needs a class and two functions",
             hint='write register_codec(Money, "shop.Money", encode=..., decode=...)',
         )
-    if not isinstance(name, str) or not _NAME.fullmatch(name):
+    if not _NAME.fullmatch(name if type(name) is str else ""):
         raise ConfigError(f"{name!r:.140} is no name for a codec", hint="use at most 128 letters, digits, . - and _")
     if _is_carried(cls):
         raise ConfigError(

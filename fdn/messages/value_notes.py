@@ -265,7 +265,7 @@ def _model_describer(cls: Any, has_typed_fields: bool) -> Callable[[Any, Note], 
             note_of(model.root, cls.model_fields["root"].annotation)  # only for its refusals
         note = _note_of(model_dump(model), ANYTHING)
         # pydantic's dump converts the classes that it knows, such as `Fraction`, although they have a codec.
-        if is_checked or (known_forms.get(None) and note != given):
+        if is_checked or (known_forms.get({}) and note != given):
             require_round_trip(model, note)
         return note
 

@@ -34,8 +34,8 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable
-from fdn.messages.attachments import with_own_buffers
 from fdn.messages.interceptors import FunctionRun
+from fdn.messages.own_buffers import with_own_buffers
 from fdn.messages.payloads import decode
 from fdn.runner.function_executor import FunctionExecutor
 from fdn.runner.function_runner import Runner

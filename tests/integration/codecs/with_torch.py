@@ -11,7 +11,7 @@ import torch
 
 import fdn
 from fdn.messages import payloads
-from fdn.messages.attachments import with_own_buffers
+from fdn.messages.own_buffers import with_own_buffers
 from fdn.values.type_notes import always_note
 from tools.sim.values.batch import play_carriers
 from tools.sim.values.carriers import CARRIERS

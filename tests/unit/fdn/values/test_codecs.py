@@ -12,7 +12,7 @@ import pytest
 import fdn
 from fdn.errors import from_wire, to_wire
 from fdn.messages import payloads
-from fdn.messages.attachments import with_own_buffers
+from fdn.messages.own_buffers import with_own_buffers
 from fdn.messages.value_notes import describer_of
 from fdn.services.code.shapes import shape_mismatches, shape_of_type
 from fdn.testing import Cluster, virtual
