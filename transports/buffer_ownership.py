@@ -17,6 +17,7 @@ from typing import Final, cast
 import msgspec
 
 from fdn.transports.copy_pool import CopyBuffer, copy_of
+from fdn.transports.leases import address_of
 from fdn.transports.parcel import Buffer, Parcel
 from fdn.transports.shm.segment import Segment
 
@@ -34,6 +35,7 @@ __all__ = (
     "pinned",
     "slice_of",
     "snapshot",
+    "writable",
 )
 
 # the types that own received messages; nothing writes to them while a view exists
@@ -109,6 +111,15 @@ def slice_of(part: Buffer, start: int, end: int) -> memoryview:
     """Return a slice of an attachment. A slice of a lent attachment is lent."""
     view = memoryview(part)[start:end]
     return _tracked_view(view, _lent) if id(part) in _lent else view
+
+
+def writable(part: Buffer) -> Buffer:
+    """Return a writable view of a received attachment, for its only reader. Any other memory stays read-only."""
+    if type(part) is not memoryview or type(getattr(part.obj, "base", part.obj)) not in RECEIVED_MEMORY:
+        return part
+    whole = memoryview(part.obj).cast("B")
+    start = address_of(part) - address_of(whole)
+    return whole[start : start + len(part)]
 
 
 def give_to_socket(part: Buffer) -> Buffer:

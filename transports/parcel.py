@@ -50,6 +50,7 @@ _ATTACHMENTS: Final = int(MetaKey.ATTACHMENTS)
 _SHARED: Final = int(MetaKey.SHARED)
 # The other kinds are read by code that does not handle parcels.
 _PAYLOAD_KINDS: Final = frozenset({Kind.CALL, Kind.REPLY, Kind.ITEM, Kind.CAST, Kind.EVENT, Kind.CHUNK, Kind.RELAY})
+_READ_ONCE: Final = frozenset({Kind.CALL, Kind.REPLY, Kind.ITEM})
 _LOG_PROTOCOLS: Final = ("fdn.stream", "fdn.partition")
 _encoder = msgspec.msgpack.Encoder()
 _plain = msgspec.msgpack.Decoder()
@@ -69,14 +70,17 @@ class Parcel:
     Attributes:
         departures: None, unless the sender waits. Then each queue that holds the parcel adds a future, which completes
             when the parcel has left that queue.
+        has_one_reader: Whether it has come over a connection for one caller, or for one run of one handler. For a cast
+            or an event, only its dispatcher knows that.
     """
 
-    __slots__ = ("_size", "attachments", "body", "departures")
+    __slots__ = ("_size", "attachments", "body", "departures", "has_one_reader")
 
     def __init__(self, body: msgspec.Raw, attachments: Sequence[Buffer]) -> None:
         self.body = body
         self.attachments = attachments
         self.departures: list[Future[None]] | None = None
+        self.has_one_reader = False
         self._size = len(body) + sum(map(len, attachments))
 
     @classmethod
@@ -247,9 +251,11 @@ def resolve_attachments(envelopes: Sequence[Envelope], attachments: Sequence[Buf
             if _SHARED in meta:
                 for place in meta.pop(_SHARED):
                     parts[place] = read_handle(parts[place])
-            envelope.body = Parcel(envelope.body, parts).unwrapped()
+            body = envelope.body = Parcel(envelope.body, parts).unwrapped()
         except _UNREADABLE:
             continue
+        if type(body) is Parcel:
+            body.has_one_reader = envelope.kind in _READ_ONCE and not envelope.to.startswith("fdn.")
         valid.append(envelope)
     return valid, len(envelopes) - len(valid)
 

@@ -347,6 +347,10 @@ class HandledSubscription(Subscription[Any]):
 
     # -- inline handlers
 
+    @property
+    def _may_repeat(self) -> bool:
+        return bool(self._retries)
+
     def _run_inline(self, delivery: QueuedEvent, ticket: Ticket) -> None:
         """Run a plain function for an event at once, without queueing it."""
         if not self._is_inline:

@@ -51,6 +51,7 @@ from fdn.runtime.membership.view import EMPTY_VIEW, NodeState, View
 from fdn.scopes.background import cancel, start_task
 from fdn.scopes.context import DEADLINE_S_MAX, scope_var
 from fdn.settings import Settings
+from fdn.transports.parcel import Parcel
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import run_length, split_run
 from fdn.values.imported_modules import imported
@@ -394,10 +395,13 @@ class Events:
         delivery = QueuedEvent(envelope, origin.peer, deadline_at)
         meta = envelope.meta
         targets: Sequence[Subscription[Any]] = local.plain
-        if meta is not None and _GROUPS in meta:
-            targets = self._targets_of_groups(local, meta)
-            if len(meta) == 1 and type(envelope.body) is msgspec.Raw:
-                envelope.meta = None  # the handler needs no scope
+        if meta is not None:
+            if _GROUPS in meta:
+                targets = self._targets_of_groups(local, meta)
+                if len(meta) == 1 and type(envelope.body) is msgspec.Raw:
+                    envelope.meta = None  # the handler needs no scope
+            if type(envelope.body) is Parcel:
+                envelope.body.has_one_reader = len(targets) == 1 and not targets[0]._may_repeat
         if not targets:
             self._count_unwanted(envelope.to, 1, is_for_group=_GROUPS in (meta or ()))
         elif meta is not None and _EVENT_ID in meta:

@@ -365,6 +365,11 @@ class Subscription(OnLoop[I_co]):
         return min(1.0, self._queue.used_share)
 
     @property
+    def _may_repeat(self) -> bool:
+        """Whether the subscription may decode an at-most-once event again."""
+        return False
+
+    @property
     def closed(self) -> bool:
         """Whether no further event will come in."""
         return self._closed

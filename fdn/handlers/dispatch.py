@@ -47,6 +47,7 @@ from fdn.runtime.data.data_plane import Handler, NoTicket, Origin, Ticket
 from fdn.scopes.context import Scope, end_deadline, lift_callbacks, new_span, new_trace, set_scope
 from fdn.scopes.process_exits import from_signal
 from fdn.scopes.submissions import UNAWAITED, Submissions, set_submissions
+from fdn.transports.parcel import Parcel
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import bodies_of, run_length, split_run
 from fdn.values.unfit_arguments import NO_INSTANCE, REFUSED_BY, is_own_refusal, mark_unfit, refusers_of, returned_meta
@@ -188,6 +189,8 @@ class Dispatcher(ServiceTable):
             self._n_casts += 1
         else:
             method.counts.casts += 1
+            if type(envelope.body) is Parcel and origin.peer != self.node:
+                envelope.body.has_one_reader = not method.service.retries
         if origin.is_client and self.client_forwarder is not None:
             self.client_forwarder.forward(origin, envelope, ticket)
         elif method is None or not self._accepting:

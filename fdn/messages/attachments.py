@@ -11,6 +11,7 @@ import array
 import copy
 import dataclasses
 import functools
+import re
 from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeVar
 
@@ -20,9 +21,10 @@ from fdn.messages.blob import Blob
 from fdn.messages.blob_reference import EXT_BLOB, pack_reference, unpack_reference
 from fdn.messages.encoding import array_ext, to_encodable
 from fdn.messages.type_descriptions import describe, types_in
+from fdn.transports.buffer_ownership import writable
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, EXT_ARRAY, EXT_BUFFER, Buffer, Parcel, attachment_taker, index_of
 from fdn.values.arrays import is_array, rebuild
-from fdn.values.codecs import Codec, codec_of
+from fdn.values.codecs import TENSOR, Codec, codec_of
 from fdn.values.type_notes import EXT_NOTED
 
 __all__ = (
@@ -40,6 +42,7 @@ __all__ = (
 _ATTACHMENTS_MAX: Final = 60  # for one payload; further parts stay in the MessagePack. The wire allows 64.
 # values of one payload that are searched for parts, so that a million numbers cost no time
 _SCANNED_MAX: Final = 4096
+_names_tensor: Final = re.compile(re.escape(TENSOR.encode())).search
 _plain = msgspec.msgpack.Decoder()
 _BUFFER_TYPES: Final = (memoryview, bytes, Any)
 # The `take` of a body without attachments.
@@ -93,7 +96,9 @@ def unpack(parcel: Parcel, decoder: "msgspec.msgpack.Decoder[T]") -> T:
     only = parcel.only
     if only is not None and kind in _BUFFER_TYPES:
         return memoryview(only).toreadonly() if kind is memoryview else bytes(only)  # type: ignore[return-value]
-    take = attachment_taker(parcel.attachments)
+    # A tensor is always writable, so it needs a copy of any memory that another reader may see.
+    takes_memory = parcel.has_one_reader and _names_tensor(parcel.body)
+    take = attachment_taker([*map(writable if takes_memory else _read_only, parcel.attachments)])
     wants_views = _wants_views(kind)
 
     def on_part(code: int, data: memoryview) -> Any:
@@ -226,6 +231,10 @@ class PartExtractor:
     def _attach(self, part: Buffer) -> int:
         self.attachments.append(part)
         return len(self.attachments) - 1
+
+
+def _read_only(part: Buffer) -> Buffer:
+    return part.toreadonly() if type(part) is memoryview else part
 
 
 def _size(value: Any) -> int:

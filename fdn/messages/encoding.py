@@ -16,7 +16,7 @@ import msgspec
 from fdn.messages.pydantic_models import dump_model, is_pydantic_class, reveal_secrets
 from fdn.messages.unset_fields import is_model_instance
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, EXT_ARRAY
-from fdn.values.arrays import copy_array_bytes, describe, is_array, plain_scalar
+from fdn.values.arrays import canonical_bytes, describe, is_array, plain_scalar
 from fdn.values.codecs import codec_of
 from fdn.values.unset_marks import UnsetKey
 
@@ -124,7 +124,7 @@ def _new_packer() -> tuple[Any, list[Any]]:
 def array_ext(value: Any, attach: Callable[[memoryview], int] | None = None) -> msgspec.msgpack.Ext:
     """Return a numpy array as an extension with its bytes, or with the index that `attach` gives them."""
     dtype, shape, order, octets = describe(value)
-    data = copy_array_bytes(octets, value.dtype) if attach is None else attach(octets)
+    data = canonical_bytes(octets, value.dtype) if attach is None else attach(octets)
     return msgspec.msgpack.Ext(EXT_ARRAY, encode_inline((dtype, shape, order, data)))
 
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     import numpy
 
 __all__ = (
-    "copy_array_bytes",
+    "canonical_bytes",
     "describe",
     "is_array",
     "is_array_type",
@@ -139,10 +139,10 @@ def describe(array: "numpy.ndarray[Any, Any]") -> tuple[str, tuple[int, ...], st
     return dtype, array.shape, order, numpy.ascontiguousarray(flat).view(numpy.uint8).data
 
 
-def copy_array_bytes(octets: memoryview, dtype: Any) -> bytes | bytearray:
-    """Copy the bytes of an array, and zero the padding of a structured dtype, so that equal arrays encode alike."""
+def canonical_bytes(octets: memoryview, dtype: Any) -> memoryview | bytearray:
+    """Return the bytes of an array. A structure's are a copy with zero padding, so that equal arrays encode alike."""
     if not is_structure(dtype):
-        return bytes(octets)
+        return octets
     copy = bytearray(octets)
     _zero_padding(sys.modules["numpy"].asarray(memoryview(copy)), dtype)
     return copy
@@ -158,7 +158,7 @@ def _zero_padding(octets: Any, dtype: Any) -> None:
 
 
 def rebuild(dtype: object, shape: object, order: object, data: bytes | memoryview) -> "numpy.ndarray[Any, Any]":
-    """Return a read-only array over `data`, without copying it.
+    """Return a read-only array over `data`, without copying it. `setflags` can change that if `data` is writable.
 
     Raises:
         ValueError: The dtype, shape or order is not allowed, or does not match the size of `data`.
@@ -174,6 +174,7 @@ def rebuild(dtype: object, shape: object, order: object, data: bytes | memoryvie
     kind, is_record_array = read_dtype(dtype)
     if math.prod(shape) * kind.itemsize != len(data):
         raise ValueError(f"an array of dtype {dtype!s:.80} and shape {tuple(shape)} in {len(data)} octets")
-    flat = numpy.frombuffer(memoryview(data).toreadonly(), kind) if data else numpy.empty(0, kind)
+    flat = numpy.frombuffer(data, kind) if data else numpy.empty(0, kind)
+    flat.flags.writeable &= not data
     array: numpy.ndarray[Any, Any] = flat.reshape(tuple(shape), order="F" if order == "F" else "C")
     return array.view(numpy.recarray) if is_record_array else array

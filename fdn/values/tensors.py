@@ -49,11 +49,19 @@ def tensor_of(form: Any) -> Any:
     torch = sys.modules["torch"]
     match form:
         case numpy.ndarray():
-            # torch has no read-only tensors, and other receivers may share a received array's memory.
-            return torch.from_numpy(form if form.flags.writeable else form.copy("K"))
+            return torch.from_numpy(_writable(form))
         case {"dtype": str(name), "bits": numpy.ndarray() as bits}:
             dtype = vars(torch).get(name)
             if not isinstance(dtype, torch.dtype) or dtype.itemsize != bits.itemsize or name.startswith("q"):
                 raise ValueError(f"this torch has no dense dtype {name!r:.40} of {8 * bits.itemsize} bits")
             return tensor_of(bits).view(dtype)
     raise TypeError(f"expected a tensor or a numpy array, got a {type(form).__name__}")
+
+
+def _writable(array: Any) -> Any:
+    """Return the array itself if no other reader shares its memory, and else a copy. torch has no read-only tensors."""
+    try:
+        array.setflags(write=True)
+    except ValueError:
+        return array.copy("K")
+    return array if array.flags.aligned else array.copy("K")

@@ -4,6 +4,7 @@ import asyncio
 import collections
 import subprocess
 import sys
+from unittest import mock
 
 import numpy
 import pytest
@@ -12,6 +13,8 @@ import torch
 import fdn
 from fdn.messages import payloads
 from fdn.messages.own_buffers import with_own_buffers
+from fdn.settings import SharedSettings
+from fdn.values import tensors
 from fdn.values.type_notes import always_note
 from tools.sim.values.batch import play_carriers
 from tools.sim.values.carriers import CARRIERS
@@ -102,6 +105,50 @@ def test_a_sender_may_refill_and_each_receiver_may_write():
         assert sorted(found) == [(it, it) for it in (0, 1, 2, 3, 7, 9) for _ in range(3)]
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("staging_bytes", [0, 64 << 20], ids=["frames", "shared_memory"])
+def test_only_a_tensor_with_one_reader_takes_the_received_memory(staging_bytes):
+    settings = fdn.Settings(shared=SharedSettings(staging_bytes_max=staging_bytes))
+    app = fdn.App()
+    seen = asyncio.Queue()
+
+    def change(tensor: torch.Tensor) -> None:
+        seen.put_nowait(int(tensor.max()))
+        tensor.fill_(9)
+
+    def fail(tensor: torch.Tensor) -> None:
+        change(tensor)
+        raise fdn.RetryAfter(0.01)
+
+    app.service("once")(change)
+    app.service("twice", retries=1)(fail)
+    app.subscribe("once")(change)
+    app.subscribe("twice", retries=1)(fail)
+    app.subscribe("both")(change)
+    app.subscribe("both")(lambda tensor: change(tensor))
+
+    async def main(copies):
+        async with (
+            fdn.Node(app, settings=settings, bind="tcp://127.0.0.1:0") as receiver,
+            fdn.Node(settings=settings, bind="tcp://127.0.0.1:0", join=[receiver.endpoint]) as sender,
+        ):
+            tensor = torch.ones(LARGE, dtype=torch.bfloat16)
+            await sender.call("once", tensor, wait=True, timeout=60)
+            await seen.get()
+            sends = [(sender.call, "once"), (sender.cast, "once"), (sender.publish, "once")]
+            sends += (sender.cast, "twice"), (sender.publish, "twice"), (sender.publish, "both")
+            for send, name in sends:
+                copies.clear()
+                await send(name, tensor)
+                runs = 1 if name == "once" else 2
+                assert [await seen.get() for _ in range(runs)] == [1] * runs
+                assert copies == [runs > 1] * runs, (send, name)
+            assert tensor.max() == 1
+
+    copies, writable = [], tensors._writable
+    with mock.patch.object(tensors, "_writable", lambda it: copies.append((own := writable(it)) is not it) or own):
+        asyncio.run(main(copies))
 
 
 def test_a_program_without_torch_reads_an_array_or_refuses_by_name():

@@ -7,7 +7,7 @@ from typing import Any
 import numpy
 import pytest
 
-from fdn.values.arrays import copy_array_bytes, describe, is_array, is_array_type, plain_scalar, rebuild
+from fdn.values.arrays import canonical_bytes, describe, is_array, is_array_type, plain_scalar, rebuild
 
 POINT = numpy.dtype([("flag", "?"), ("at", ">f8", (2,))], align=True)
 DTYPES = [
@@ -90,7 +90,7 @@ def test_text_and_structures_keep_their_layout_and_are_not_copied(dtype, kind):
 
 def test_a_copy_has_zeros_between_its_fields():
     rows = numpy.array([(1, b"secret", 2)] * 4, [("a", "u1"), ("key", "S6"), ("b", "u1")])[["a", "b"]]
-    assert copy_array_bytes(describe(rows)[3], rows.dtype) == b"\1\0\0\0\0\0\0\2" * 4
+    assert canonical_bytes(describe(rows)[3], rows.dtype) == b"\1\0\0\0\0\0\0\2" * 4
     assert bytes(describe(rows[::2])[3]) == b"\1\0\0\0\0\0\0\2" * 2
 
 
