@@ -25,6 +25,7 @@ from fdn.transports.buffer_ownership import writable
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, EXT_ARRAY, EXT_BUFFER, Buffer, Parcel, attachment_taker, index_of
 from fdn.values.arrays import is_array, rebuild
 from fdn.values.codecs import TENSOR, Codec, codec_of
+from fdn.values.dtypes import is_extended
 from fdn.values.type_notes import EXT_NOTED
 
 __all__ = (
@@ -44,6 +45,7 @@ _ATTACHMENTS_MAX: Final = 60  # for one payload; further parts stay in the Messa
 _SCANNED_MAX: Final = 4096
 _names_tensor: Final = re.compile(re.escape(TENSOR.encode())).search
 _plain = msgspec.msgpack.Decoder()
+_viewing = msgspec.msgpack.Decoder(tuple[Any, Any, Any, memoryview | int])
 _BUFFER_TYPES: Final = (memoryview, bytes, Any)
 # The `take` of a body without attachments.
 _NOTHING: Final = attachment_taker(())
@@ -120,7 +122,11 @@ def on_ext(code: int, data: memoryview, take: Callable[[int], Buffer] = _NOTHING
     if code == EXT_NOTED:
         return _read_noted(data, on_ext)
     if code == EXT_ARRAY:
-        match _plain.decode(data):
+        match (_plain if len(data) < ATTACHED_BYTES_MIN or is_extended(data) else _viewing).decode(data):
+            case [dtype, shape, order, memoryview() as inside]:
+                own = rebuild(dtype, shape, order, inside).copy("K")  # it owns its memory, which a tensor can take
+                own.setflags(write=False)
+                return own
             case [dtype, shape, order, bytes(inside)]:
                 return rebuild(dtype, shape, order, inside)
             case [dtype, shape, order, int(index)]:

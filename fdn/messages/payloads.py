@@ -23,9 +23,10 @@ from fdn.transports.parcel import ATTACHED_BYTES_MIN, Body, Parcel
 from fdn.transports.wire.envelope import NIL, Envelope
 from fdn.values import annotations
 from fdn.values.argument_notes import Arguments
+from fdn.values.arrays import is_array
 from fdn.values.codecs import Forms, known_forms
 from fdn.values.imported_modules import clear_after_autoreload
-from fdn.values.type_notes import always_note, with_note
+from fdn.values.type_notes import Note, always_note, note_head, with_note
 
 __all__ = (
     "DECODE_ERRORS",
@@ -140,10 +141,19 @@ def packed_value(value: object, may_note: Callable[[], bool], kind: Any = Any, i
     outer = known_forms.set(forms)
     try:
         note = note_of(value, kind, is_result)
-        packed = encode_inline(value)
+        if forms or is_array(value):
+            return _spliced(value, note if note is not None and _may_note(may_note, forms) else None)
     finally:
         known_forms.reset(outer)
-    return packed if note is None or not _may_note(may_note, forms) else with_note(packed, note)
+    packed = encode_inline(value)
+    return packed if note is None or not may_note() else with_note(packed, note)
+
+
+def _spliced(value: object, note: Note) -> bytes:
+    from fdn.messages.spliced_arrays import encoded_parts  # imported late: many programs send no array
+
+    parts = encoded_parts(value)
+    return b"".join(parts if note is None else (note_head(note, sum(map(len, parts))), *parts))
 
 
 def _may_note(may_note: Callable[[], bool], forms: Forms) -> bool:

@@ -27,6 +27,7 @@ __all__ = (
     "is_noted",
     "may_have_notes",
     "never_note",
+    "note_head",
     "plain_spans",
     "read_note",
     "split_note",
@@ -98,6 +99,12 @@ def with_note(packed: Any, note: Note) -> bytes:
     """Return the MessagePack of a noted value, for a body in any buffer."""
     head = _heads.get(note) or _head_of(note)
     return b"".join((_pack_ext_32(0xC9, len(head) + len(packed) - 1), head, packed))  # the length omits the type
+
+
+def note_head(note: Note, body_bytes: int) -> bytes:
+    """Return what `with_note` puts before a body of this size."""
+    head = _heads.get(note) or _head_of(note)
+    return _pack_ext_32(0xC9, len(head) + body_bytes - 1) + head
 
 
 def split_note(packed: Any) -> tuple[Note, Any]:

@@ -8,7 +8,6 @@ from typing import Any, ClassVar, Final, Protocol, TypeAlias
 
 from fdn.errors import BadRequest
 from fdn.values.arrays import plain_integer
-from fdn.values.codecs import codec_of
 from fdn.values.durations import NO_LIMIT_S, Duration, refuse_months, to_seconds
 from fdn.values.raw_values import EXPIRY_PREFIX, bytes_of, is_sequence_mark, valid_text
 
@@ -69,6 +68,8 @@ def is_typed(value: Any) -> bool:
     kind = type(value)
     if kind in (bytes, str):
         return False
+    from fdn.values.codecs import codec_of  # imported late, for a client's start
+
     return bool(codec_of(kind)) or (not hasattr(kind, "__bytes__") and any(hasattr(kind, it) for it in _TYPED))
 
 

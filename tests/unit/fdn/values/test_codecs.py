@@ -13,11 +13,11 @@ import fdn
 from fdn.errors import from_wire, to_wire
 from fdn.messages import payloads
 from fdn.messages.own_buffers import with_own_buffers
-from fdn.messages.value_notes import describer_of
+from fdn.messages.value_notes import describer_of, note_of
 from fdn.services.code.shapes import shape_mismatches, shape_of_type
 from fdn.testing import Cluster, virtual
 from fdn.values import codecs
-from fdn.values.type_notes import always_note, never_note, without_notes
+from fdn.values.type_notes import always_note, never_note, with_note, without_notes
 from fdn.workers.snapshots import snapshot
 
 
@@ -71,6 +71,12 @@ def test_a_large_array_in_a_form_is_encoded_once_and_never_copied(encodings):
     copy = payloads.decode(sent(Price(Money(array))))["net"]
     assert numpy.shares_memory(copy.amount, array)
     assert len(encodings) == 1
+
+
+def test_large_arrays_are_spliced_into_the_usual_encoding():
+    rows = numpy.ones(10_000, numpy.dtype([("id", "u1"), ("at", "f8")], align=True))
+    value = [Money({"a": rows, "b": numpy.arange(40_000)[::2]}), numpy.eye(100).T, numpy.arange(3), "end"]
+    assert payloads.packed_value(value, always_note) == with_note(payloads.encode_inline(value), note_of(value))
 
 
 def test_a_receiver_without_the_registration_refuses_by_name():
