@@ -155,6 +155,7 @@ PUBLIC_API = {
     "in_share": "fdn.services.config.declaration",
     "keep_trace": "fdn.messages.spans",
     "option": "fdn.services.config.declaration",
+    "register_codec": "fdn.messages.codec_registration",
     "shared_task": "fdn.services.tasks.face.decorator",
     "task_stub": "fdn.services.tasks.face.task_function",
     "trace": "fdn.scopes.tracing",
