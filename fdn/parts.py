@@ -708,7 +708,7 @@ PARTS: Final = [
         commands={
             "schema": (
                 "fdn.services.schema.commands",
-                "Export signatures as JSON Schema, TypeScript types or Python stubs.",
+                "Export signatures as JSON Schema, TypeScript types, Python stubs or AsyncAPI 3.",
             )
         },
         requests=Requests("fdn.schema.", "fdn.services.schema.requests"),
