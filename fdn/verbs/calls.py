@@ -40,7 +40,7 @@ from fdn.scopes.scope_blocks import ScopeBlock
 from fdn.settings.policy import Policy, with_balance
 from fdn.transports.buffer_ownership import owned_parcel
 from fdn.transports.parcel import Parcel
-from fdn.values.argument_notes import payload_of
+from fdn.values.argument_notes import Arguments, payload_of
 from fdn.values.arrays import plain_integer
 from fdn.values.durations import Duration, positive_seconds, to_seconds
 from fdn.values.replies import Reply, value_type_of
@@ -569,13 +569,20 @@ class NodeCallMethods(Assembly):
         )
 
     def _body_for(self, attempts: "CallAttempts", target: str, payload: Any) -> Any:
-        """Return what each attempt sends. The payload stays unencoded while its encoding could lose type notes."""
+        """Return what each attempt sends. While an encoding could lose type notes, that is a copy of the payload."""
 
         def encode(value: Any) -> Any:
             body = self._caller.checked_body(target, value)
             return owned_parcel(body) if type(body) is Parcel else body
 
-        return attempts.body_of(payload, encode) if self._caller.may_note() else payload
+        def copy(value: Any) -> Any:
+            from fdn.workers.snapshots import snapshot  # imported late: only an unconfirmed upgrade needs it
+
+            if type(value) is Arguments:
+                return Arguments(snapshot(value.value), value.shape, value.kind)
+            return snapshot(value)
+
+        return attempts.body_of(payload, encode if self._caller.may_note() else copy)
 
     async def _repeat(
         self, attempts: "CallAttempts", target: str, options: SendOptions | None, send: Callable[[], Awaitable[T]]
