@@ -12,7 +12,10 @@ import torch
 
 import fdn
 from fdn.messages import payloads
+from fdn.messages.json_forms.json_schema import TypeDescriber
 from fdn.messages.own_buffers import with_own_buffers
+from fdn.services.gateway.bodies import write_json
+from fdn.services.gateway.result_filter import ResultFilter
 from fdn.settings import SharedSettings
 from fdn.values import tensors
 from fdn.values.type_notes import always_note
@@ -149,6 +152,12 @@ def test_only_a_tensor_with_one_reader_takes_the_received_memory(staging_bytes):
     copies, writable = [], tensors._writable
     with mock.patch.object(tensors, "_writable", lambda it: copies.append((own := writable(it)) is not it) or own):
         asyncio.run(main(copies))
+
+
+def test_the_gateway_shows_the_form_of_a_dtype_that_numpy_lacks():
+    schema = TypeDescriber().describe(torch.Tensor)
+    form = payloads.decode_masked(sent(torch.ones(1, dtype=torch.bfloat16)))
+    assert write_json(ResultFilter({}).shown(form, schema)) == b'{"dtype":"bfloat16","bits":[16256]}'
 
 
 def test_a_program_without_torch_reads_an_array_or_refuses_by_name():
