@@ -14,7 +14,7 @@ __all__ = ("StreamStart",)
 
 
 class StreamStart(NamedTuple):
-    """What a stream needs until its first item.
+    """The state of a stream until its first item.
 
     Attributes:
         open: Returns the operation that sends one attempt.
