@@ -18,7 +18,8 @@ def facts(printed: str) -> set[str]:
     for line in printed.splitlines():
         general = re.sub(r"^(ok|FAIL) ", "promise ", re.sub(r"\bn\d\b", "node", " ".join(line.split())))
         name = re.split(r"[\d:,(/']", general)[0].strip()
-        # A fast death is told before anybody had time to suspect. A starved driver logs that it refutes a suspicion.
-        if name and not name.startswith(("node is suspected", "refuted")):
+        # A fast death is told before anybody had time to suspect.
+        # A starved driver logs that it refutes a suspicion, or that it sends around a silent link.
+        if name and not name.startswith(("node is suspected", "refuted", "consensus messages to")):
             names.add(name)
     return names

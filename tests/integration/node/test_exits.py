@@ -134,8 +134,8 @@ def test_a_sender_that_exits_delivers_everything_and_leaves(pair, tmp_path, how,
     sender.wait_exit()
     receiver.wait_for(f"handled {count - 1}")
     assert receiver.handled == list(range(count))
-    # Copying large messages can block the sender's own loop on a busy machine.
-    assert not [line for line in sender.lines if "WARNING" in line and "event loop has been blocked" not in line]
+    # Copying large messages can block the sender on a busy machine, and the receiver then suspects it.
+    assert not [it for it in sender.lines if re.search("WARNING (?!refuted:|.*event loop has been blocked)", it)]
     receiver.wait_for("INFO member sender left")
 
 
