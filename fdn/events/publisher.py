@@ -11,8 +11,10 @@ A `Parcel` is a body with attached buffers. A *borrowed* buffer still belongs to
 
 import asyncio
 import functools
+import inspect
 import itertools
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest, Error
@@ -149,7 +151,8 @@ class Publisher:
         self._last_subject = ""
         self._repeats = 0  # the events before that one which had the same subject and route
         self._run = CLOSED_RUN  # the run of that event, if it has only one receiving node
-        self._has_deferred = False  # see `note_deferred`
+        self._has_deferred = False  # whether `defer` was called in this loop iteration
+        self._deferred: list[CoroutineType[Any, Any, int]] = []  # its results, which may not have begun
         self.allowances = NodeAllowances(loop, of_events=True)
         # The allowances' own dict, not a copy. It is empty while no node limits this publisher.
         self._limited = self.allowances.by_node
@@ -199,21 +202,21 @@ class Publisher:
             except BadRequest as invalid:
                 return _raise(invalid)
             if subject in self._stored_routes:
-                return self._defer(headers, self.publish_with, subject, payload, options)
+                return self.defer(headers, self.publish_with, subject, payload, options)
         body = payload
         if type(payload) is not bytes:
             try:
                 body = encode_value(payload, self.may_note)
             except BadRequest as unsendable:
-                return self._defer(headers, self._refuse, subject, unsendable)
+                return self.defer(headers, self._refuse, subject, unsendable)
             if type(body) is Parcel and body is not payload and has_borrowed(body):
                 if options is not None:
-                    return self._defer(headers, self.publish_with, subject, payload, options)
-                return self._defer(headers, send_borrowed, self.publish, subject, body, self._large_bytes)
+                    return self.defer(headers, self.publish_with, subject, payload, options)
+                return self.defer(headers, send_borrowed, self.publish, subject, body, self._large_bytes)
         if body is not None and len(body) > self._large_bytes:
             if len(body) > self._body_bytes_max:
-                return self._defer(headers, self._refuse, subject, self._too_large(subject, len(body)))
-            return self._defer(headers, self.publish_with, subject, body, options)
+                return self.defer(headers, self._refuse, subject, self._too_large(subject, len(body)))
+            return self.defer(headers, self.publish_with, subject, body, options)
         scope = get_scope()
         if (
             subject == self._last_subject
@@ -243,9 +246,9 @@ class Publisher:
                 return _raise(invalid)
             meta = {_HEADERS: baggage} if meta is None else meta | {_HEADERS: baggage}
         key = None
+        if self._has_deferred and (options is not None or self._has_unbegun_event()):
+            return self.defer(headers, self.publish_with, subject, body, options)
         if options is not None:
-            if self._has_deferred:
-                return self._defer(headers, self.publish_with, subject, body, options)
             key, meta = options.key, options.add_to(meta)
         self.published += 1
         # `node` is the sole receiving node, or empty.
@@ -273,7 +276,7 @@ class Publisher:
             sent = self._try_send_all(route, turns, subject, meta, body, deadline_at)
             if sent < 0:
                 event = Envelope(_EVENT, subject, 0, 0, meta, body)
-                return self._defer(headers, self._publish_waiting, route, event, deadline_at, options, turns)
+                return self.defer(headers, self._publish_waiting, route, event, deadline_at, options, turns)
             if meta and not sent:
                 self._spans.note("event.sent", subject, meta, self._now(), text=self.describe_receivers(subject))
             done = self._sent_to.get(sent) or self._sent_to.setdefault(sent, completed_future(sent, self._loop))
@@ -500,21 +503,32 @@ class Publisher:
             self.backlogs.on_view()
         self._remote.on_view(view)
 
-    def note_deferred(self) -> None:
-        """Note an event that begins only at its `await`, perhaps in a new task.
+    def defer(
+        self, headers: Mapping[str, str] | None, send: Callable[..., Awaitable[int]], /, *values: Any, **options: Any
+    ) -> Awaitable[int]:
+        """Call a slower way to publish, which begins at the `await`. It finds an event's own headers in the scope.
 
-        Until the loop's next iteration, events with a key or for this node do so too, and thus do not overtake it.
+        That `await` may be in a new task, so later events are deferred too until this one has begun. Events with a key
+        or for this node are deferred until the loop's next iteration.
         """
         if not self._has_deferred:
             self._has_deferred = True
-            self._loop.call_soon(setattr, self, "_has_deferred", False)
+            self._loop.call_soon(self._forget_deferred)
+        sending = send(*values, **options) if headers is None else with_headers(headers, send, *values, **options)
+        if type(sending) is CoroutineType:
+            self._deferred.append(sending)
+            self._run = CLOSED_RUN
+        return sending
 
-    def _defer(
-        self, headers: Mapping[str, str] | None, send: Callable[..., Awaitable[int]], *values: Any
-    ) -> Awaitable[int]:
-        """Call a slower way to publish, which begins at the `await`. It finds an event's own headers in the scope."""
-        self.note_deferred()
-        return send(*values) if headers is None else with_headers(headers, send, *values)
+    def _has_unbegun_event(self) -> bool:
+        deferred = self._deferred
+        while deferred and inspect.getcoroutinestate(deferred[-1]) != inspect.CORO_CREATED:
+            deferred.pop()
+        return bool(deferred)
+
+    def _forget_deferred(self) -> None:
+        self._has_deferred = False
+        self._deferred.clear()
 
     async def _publish_waiting(
         self, route: SubjectRoute, event: Envelope, deadline_at: float, options: SendOptions | None, turns: list[str]

@@ -175,7 +175,7 @@ class NodeEventMethods(PoolOwner):
                 if not options or (len(options) == 1 and "key" in options):
                     key = options.get("key")
                     return self._publish(subject, payload, headers, None if key is None else SendOptions(key))
-                self._events.publisher.note_deferred()
+                return self._events.publisher.defer(headers, self._publish_by_options, subject, payload, **options)
             if headers:
                 return with_headers(headers, self._publish_by_options, subject, payload, **options)
             return self._publish_by_options(subject, payload, **options)

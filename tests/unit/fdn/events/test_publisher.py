@@ -269,9 +269,9 @@ async def test_a_plain_handler_that_publishes_to_itself_is_not_entered_twice():
         assert steps == [0, 1, 2, 3]
 
 
-@pytest.mark.parametrize(("receiver", "options"), [(0, {}), (0, {"key": "k"}), (1, {"key": "k"})])
+@pytest.mark.parametrize(("receiver", "options"), [(0, {}), (1, {}), (0, {"key": "k"}), (1, {"key": "k"})])
 @virtual
-async def test_gathered_events_of_a_key_or_for_own_subscribers_keep_their_order_at_any_size(receiver, options):
+async def test_gathered_events_keep_their_order_at_any_size(receiver, options):
     async with World() as world:
         nodes = await world.cluster(2)
         events = await nodes[receiver].subscribe("a")
@@ -289,8 +289,9 @@ async def test_gathered_events_of_a_key_or_for_own_subscribers_keep_their_order_
 
 @pytest.mark.parametrize("options", [{"delivery": "at_least_once"}, {"copy": False, "headers": {"a": "b"}}])
 @pytest.mark.parametrize("receiver", [0, 1])
+@pytest.mark.parametrize("key", [{}, {"key": "k"}])
 @virtual
-async def test_a_gathered_event_of_a_key_stays_behind_one_with_further_options(receiver, options):
+async def test_a_gathered_event_stays_behind_one_with_further_options(key, receiver, options):
     async with World() as world:
         nodes = await world.cluster(2)
         seen = []
@@ -301,9 +302,23 @@ async def test_a_gathered_event_of_a_key_stays_behind_one_with_further_options(r
         await nodes[receiver].subscribe("a", handle)
         await nodes[0].publish("a", 0)
         await until(lambda: seen)
-        await asyncio.gather(nodes[0].publish("a", 1, key="k", **options), nodes[0].publish("a", 2, key="k"))
-        await until(lambda: len(seen) == 3)
-        assert seen == [0, 1, 2]
+        # The first events open a run, which the last one must not join.
+        await asyncio.gather(
+            *(nodes[0].publish("a", number, **key, **(options if number == 8 else {})) for number in range(1, 10))
+        )
+        await until(lambda: len(seen) == 10)
+        assert seen == list(range(10))
+
+
+@virtual
+async def test_a_plain_event_leaves_at_its_call_once_the_earlier_events_have_begun():
+    async with World() as world:
+        nodes = await world.cluster(2)
+        events = await nodes[1].subscribe("a")
+        await nodes[0].publish("a", 0)
+        await nodes[0].publish("a", 1, priority=0)
+        assert nodes[0].publish("a", 2).done()
+        assert await payloads(events, 3) == [0, 1, 2]
 
 
 @virtual
