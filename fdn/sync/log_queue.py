@@ -10,10 +10,12 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from fdn.scopes.interruptions import holds_logging_lock, start_daemon
+from fdn.values.monotonic_clock import monotonic
 
 __all__ = ("LogQueue", "SerialWorker")
 
 _LINES_MAX: Final = 1024
+_START_S: Final = 0.25  # a thread that has not begun by then counts as lost; a signal may have interrupted its start
 _WRITER_S: Final = 1.0  # how long a thread waits for the lines that another thread writes
 
 
@@ -24,11 +26,13 @@ class SerialWorker:
         self._name = name
         self._queue = queue
         self._running = threading.Lock()
+        self._starting_until = 0.0
 
     def start(self, work: Callable[[], object]) -> None:
         """Make the thread call `work` until the queue is empty. This method never waits."""
 
         def run() -> None:
+            self._starting_until = 0.0
             # The queue is checked after each release, so no entry is left behind.
             while self._queue and self._running.acquire(blocking=False):
                 try:
@@ -36,8 +40,14 @@ class SerialWorker:
                 finally:
                     self._running.release()
 
-        if not self._running.locked():
+        if self._running.locked() or (now := monotonic()) < self._starting_until:
+            return
+        try:
+            self._starting_until = now + _START_S
             start_daemon(self._name, run)
+        except BaseException:
+            self._starting_until = 0.0
+            raise
 
 
 class _Line(NamedTuple):

@@ -1,13 +1,15 @@
 """A logging handler that sends gives way to a thread that waits for the handler's lock."""
 
+import collections
 import logging
 import threading
 from unittest import mock
 
 import pytest
 
+from fdn.sync import log_queue
 from fdn.sync.deferred_sends import DeferredSends
-from fdn.sync.log_queue import LogQueue
+from fdn.sync.log_queue import LogQueue, SerialWorker
 
 
 @pytest.mark.timeout(60)
@@ -29,3 +31,25 @@ def test_a_logging_handler_waits_only_once_during_a_stall():
     deferred.wait_all(owner)
     assert sent == list(range(5))
     assert owner._is_stalled.call_count == 1
+
+
+def test_a_storm_of_requests_starts_one_thread_unless_that_start_is_lost(monkeypatch):
+    starts, now = [], [1.0]
+    monkeypatch.setattr(log_queue, "start_daemon", lambda name, run: starts.append(run))
+    monkeypatch.setattr(log_queue, "monotonic", lambda: now[0])
+    queue = collections.deque([1])
+    worker = SerialWorker("fdn-test", queue)
+    for _ in range(100):
+        worker.start(queue.clear)
+    assert len(starts) == 1
+
+    now[0] += 60  # the thread has never run
+    worker.start(queue.clear)
+    starts[1]()
+    assert not queue
+
+    queue.append(2)
+    with mock.patch.object(log_queue, "start_daemon", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
+        worker.start(queue.clear)
+    worker.start(queue.clear)
+    assert len(starts) == 3
