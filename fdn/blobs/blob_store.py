@@ -59,12 +59,9 @@ class NodeBlobStore:
     Call all methods but `release` on the data plane's loop; disk I/O uses threads.
 
     Args:
-        node: This node's id.
         name: This node's name, for error messages.
         send_request: Sends a `fdn.blob.*` request to a node.
         others: Returns the ids of the members that can be reached now.
-        is_member: Returns whether a node id belongs to a member.
-        sleep: Sleeps for the given seconds.
 
     Attributes:
         service: The handler of `fdn.blob.*` requests.
@@ -177,7 +174,6 @@ class NodeBlobStore:
 
     @property
     def holds_any(self) -> bool:
-        """Whether this node holds a blob."""
         return not self._holdings.is_empty
 
     def transfers(self) -> int:
@@ -218,7 +214,6 @@ class NodeBlobStore:
                 f"cannot create a blob from a {type(source).__name__}: {error}",
                 hint="expected a path, a contiguous buffer, or an iterable of buffers",
             ) from error
-        # `memory.memory` is the number of bytes that the content keeps in memory.
         self._holdings.check_capacity(memory.memory)
         return memory, await self._threads.run(memory.outline, chunk_bytes)
 

@@ -55,7 +55,6 @@ class MemoryContent:
         self.origin: Hashable = _CONSTANT if type(self._view.obj) is bytes else object()
 
     def outline(self, chunk_bytes: int) -> BlobOutline:
-        """Hash the content, and return its outline."""
         hasher = OutlineHasher(chunk_bytes)
         for offset in range(0, len(self._view), _HASH_BUFFER_BYTES):
             hasher.update(self._view[offset : offset + _HASH_BUFFER_BYTES])

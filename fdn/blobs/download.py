@@ -52,7 +52,6 @@ class BlobFetcher:
     Args:
         send_request: Sends a `fdn.blob.*` request to a node.
         others: Returns the ids of the members that can be reached now.
-        sleep: Sleeps for the given seconds.
     """
 
     def __init__(
@@ -183,9 +182,7 @@ class BlobFetch:
             except Error as error:
                 now = fetcher.loop.time()
                 scope = scope_var.get()
-                # A `deadline_at` of 0 means no deadline.
                 late = scope is not None and scope.deadline_at and now >= scope.deadline_at
-                # `_received_at` is the download's start or its last reply, from any holder.
                 if late or now - self._received_at >= settings.patience_s:
                     if isinstance(error, Unreachable):
                         error.hint = "no other member holds the blob; add holders with blob.save(path, hold=True)"

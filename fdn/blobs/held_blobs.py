@@ -144,7 +144,6 @@ class HeldBlobs:
     """The reference-counted table of the blobs that one node holds.
 
     Args:
-        held_max: The limit on the number of held blobs.
         memory_bytes_max: The limit on the bytes of the blobs that are held in memory.
     """
 
@@ -211,7 +210,6 @@ class HeldBlobs:
         return sum(now - at < _ABANDONED_S for held in self._held.values() for _, at in held.transfers)
 
     def get(self, blob_id: bytes) -> HeldBlob | None:
-        """Return the held blob with this id, or None."""
         return self._held.get(blob_id)
 
     def clear(self) -> None:
@@ -283,7 +281,6 @@ class BlobService:
             source = next(it for it in reversed(held.sources) if it not in changed)
             source.readers += 1
             try:
-                # `blocks` says that a read may block, as that of a file does.
                 if source.content.blocks:
                     return await self._threads.run(source.content.read, offset, length)
                 return source.content.read(offset, length)

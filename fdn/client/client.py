@@ -119,7 +119,6 @@ class Client(ClientServingMethods):
         key_file: The path of the secret key, or empty.
     """
 
-    # `ClientMethods` returns instances of these two classes from `stream` and `subscribe`.
     _STREAM = "fdn.client.streams:ClientStream"
     _SUBSCRIPTION = "fdn.client.streams:ClientSubscription"
     _BLOCKS = False
@@ -358,8 +357,6 @@ class Client(ClientServingMethods):
             if wants_instance:
                 send_options = {**(send_options or {}), Meta.INSTANCE: True}
             timeout = within_deadline(target, timeout, self._operations.timeout_s)
-            # `_direct` is None without `direct=True`. Only a call without routing options or retries may bypass the
-            # node.
             if (
                 (direct := self._direct)
                 and items is None
@@ -576,7 +573,6 @@ class Client(ClientServingMethods):
             if may_have_queued:
                 self._pump_soon()
 
-    # Code that serves both clients calls `_await_steps`. On this client, `_run_steps` is a coroutine already.
     _await_steps = _run_steps
 
     async def _wait_for_success(self, pending: Pending) -> bool:

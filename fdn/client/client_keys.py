@@ -62,7 +62,6 @@ class ClientKeys:
 
     Args:
         path: The key file of a client or a node. The file of the authorised keys is in the same folder.
-        wall: Returns the seconds since 1970.
 
     Attributes:
         public: The client's public key, 32 bytes.

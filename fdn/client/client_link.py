@@ -62,7 +62,6 @@ class ClientLink:
         self.send_queue = ClientSendQueue(name)
         self.chunk_reader = ChunkReader()
         self.allowances = Allowances(are_patterns=name == "events")
-        # A placeholder until `on_welcome`.
         self.credit = ConnectionCredit((0, 0), 0)
         self.transit = TransitTime()
         self.epoch = 0

@@ -103,7 +103,6 @@ class Acquisition(ClientClaimService):
     async def acquire(self, timeout: float | None, waits: bool = True) -> bool:
         """Wait until the claim is granted. Return False if it is not granted at once and must not wait."""
         wanted = self.wanted if waits else self.wanted._replace(waits=False)
-        # None stays None, and a negative timeout becomes 0.
         take = functools.partial(self.acquire_claim, wanted, self._ttl, self._delay, timeout and max(timeout, 0.0))
         hold: Any = None
         try:
@@ -182,7 +181,6 @@ class BaseClaim:
     @property
     def token(self) -> int:
         """The fencing token. It exceeds the token of every earlier holder that this holder excludes."""
-        # Without a ticket, the class attribute supplies the default, here and in `value` and `attempt`.
         return (self._acquisition.ticket or ClientTicket).token
 
     @property

@@ -68,7 +68,6 @@ class CoordinationDriver(Driver, Generic[_Claim]):
     On `fdn.sync.Client`, the coroutines of this class never suspend.
     """
 
-    # True for `fdn.sync.Client`. `fdn.Client` overrides it with False.
     _BLOCKS = True
 
     if TYPE_CHECKING:
@@ -153,7 +152,6 @@ class CoordinationDriver(Driver, Generic[_Claim]):
         """Fetch the members from the connected node. `only` names a boolean field that each must have set."""
         from fdn.client.typed import members_of
 
-        # "read" is the request's retry safety: the port may retry it.
         rows = await self._port.send_untyped("fdn.node.members", None, "read")
         return members_of([row for row in rows if not only or row[only]])
 
@@ -301,7 +299,6 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         # Any other iterable runs user code, which may block or use this client. So its payloads go one at a time.
         # `zip` wraps each payload in a batch of one.
         for batch in [payloads] if type(payloads) in (list, tuple) else zip(payloads):
-            # `_await_steps` runs an operation on either client. The casts have no headers, no key and the priority 0.
             await self._await_steps(self._operations.cast_each(target, batch, meta_of(self, None, 0)))
 
     async def flush(self, timeout: Duration | None = None) -> int:
@@ -440,7 +437,6 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
                 self, pattern, handler, payload, concurrency, threads, handler_timeout, is_durable, is_declared
             )
         else:
-            # The last argument is the number of handler threads; 0 on an event loop.
             handler = limited_handler(pattern, handler, handler_timeout, max(1, concurrency) if self._BLOCKS else 0)
         concurrency_options: dict[str, Any] = {"concurrency": concurrency, "ordered_by": ordered_by}
         if is_durable:
@@ -581,5 +577,4 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         return proxy
 
 
-# Adds the members that the parts declare in `PartOf.handle`. Each is imported at its first use.
 add_handles(ClientMethods, functools.cached_property)

@@ -69,10 +69,6 @@ class ClientOperations:
     """The operations of one client, as generators.
 
     Args:
-        core: The protocol state on which the operations act.
-        clock: Returns monotonic seconds.
-        rand: Returns a random number from 0 to 1.
-        timeout_s: The default timeout.
         sender: Returns an identity of the current task or thread.
 
     Attributes:

@@ -115,7 +115,6 @@ class QueuedEnvelope:
         kind: int,
         to: str,
         number: int,
-        # MessagePack's nil.
         body: bytes = b"\xc0",
         deadline_at: float = 0.0,
         meta: Mapping[int, Any] | None = None,

@@ -244,11 +244,9 @@ class ClientSockets:
 
     Args:
         core: The protocol core, whose effects this object carries out.
-        clock: Returns monotonic seconds.
         watch: Makes the driver poll a descriptor for reading.
         unwatch: Makes the driver stop polling a descriptor.
         start_jobs: Starts the handlers of some jobs, in order.
-        cancel_job: Cancels a job's handler.
         log: Takes each log line, and whether it is a warning. None writes it at once.
         keys: The CURVE credentials, or None for no encryption.
         blocks: Whether the client is the blocking one.
@@ -284,10 +282,8 @@ class ClientSockets:
         self._connections: dict[str, ClientConnection] = dict.fromkeys(connection.links, connection) | {PROBE: probe}
         self._links = connection.links | {PROBE: probe.links["coordination"]}
         self._send_order: tuple[str, ...] = _SEND_ORDER
-        # The open sockets, by socket name.
         self._open: dict[str, _ChannelSocket] = {}
         self._unread: set[str] = set()  # the sockets that must be read again, although their edge is consumed
-        # The running host name lookups, by the name of the socket that waits for each.
         self._lookups: dict[str, NameLookup] = {}
         self._is_stale_at = 0.0  # from then on, the sockets are read before the next send
         self._pid = os.getpid()

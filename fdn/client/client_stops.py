@@ -42,8 +42,6 @@ class ClientStops:
     """The drains and the goodbye of one client.
 
     Args:
-        clock: Returns monotonic seconds.
-        running_jobs: Returns the jobs whose handlers run.
         acknowledged_bytes: Returns the bytes that the nodes' kernels have acknowledged on `data` and `events`.
     """
 

@@ -163,13 +163,10 @@ class ClientConnection:
     """The state machine that dials nodes, performs the handshake, and reconnects.
 
     Args:
-        addresses: The addresses to dial.
-        cluster: The cluster's name.
         identity: The client's id and name, for the HELLO.
         timeout_s: The handshake timeout. A round divides it among its addresses.
         reconnect: Whether to dial again after losing the node.
         epoch: The start of the counter that numbers the links' connections.
-        listener: Receives the connection's events.
         emit: Receives the effects for the driver.
 
     Attributes:
@@ -330,7 +327,6 @@ class ClientConnection:
                 self._emit(effect)
 
         return ClientConnection(
-            # `float` stands in for the source of random numbers: it always returns 0.0.
             SeedAddresses((), float),
             cluster=self._cluster,
             identity=self._identity,
@@ -426,7 +422,6 @@ class ClientConnection:
         self._attempt_failed(link, dial_errors.unresolved(link.endpoint, reason), now)
 
     def on_invalid_address(self, channel: str, reason: str, now: float) -> None:
-        """Handle an invalid address."""
         link = self.links[channel]
         error = ConfigError(f"{link.endpoint!r} cannot be dialled: {reason}", hint="expected tcp://HOST:PORT")
         self._attempt_failed(link, error, now)

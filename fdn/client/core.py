@@ -69,12 +69,7 @@ class Core(CoreJobs, ConnectionListener):
 
     Args:
         seeds: Coordination endpoints of nodes.
-        cluster: The cluster's name.
-        node: The client's id.
-        name: The client's name.
-        timeout_s: The handshake timeout.
         reconnect: Whether to connect to another node after losing the current one.
-        rand: Returns a random number from 0 to 1.
         number: The start of the request ids. It is random, so that a late reply to an earlier process matches no call.
 
     Attributes:
@@ -208,14 +203,12 @@ class Core(CoreJobs, ConnectionListener):
         return self._calls.get(number)
 
     def link_of(self, pending: Pending) -> ClientLink:
-        """Return the link that carries a request."""
         return pending.link or self.connection.links[pending.channel]
 
     # -- the driver
 
     @property
     def has_effects(self) -> bool:
-        """Whether effects wait for the driver."""
         return bool(self._effects)
 
     def take_effects(self) -> list[Effect]:
@@ -335,9 +328,7 @@ class Core(CoreJobs, ConnectionListener):
         """Queue a CALL, and register `pending` to receive its reply.
 
         Args:
-            pending: A new pending call.
             body: The encoded payload.
-            headers: The user's headers.
             streams: Whether a request stream follows.
             deadline_at: The deadline that the callee gets. None uses the deadline of `pending`.
             send_options: Further meta, such as the key, priority and trace.
@@ -424,7 +415,6 @@ class Core(CoreJobs, ConnectionListener):
         headers: Mapping[str, str] | None = None,
         send_options: Mapping[int, Any] | None = None,
     ) -> None:
-        """Queue a CAST."""
         self.casts += 1
         if send_options:
             self._put("data", QueuedEnvelope(Kind.CAST, target, 0, body, meta=self.meta_of(headers, send_options)))

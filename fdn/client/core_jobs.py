@@ -123,7 +123,6 @@ class CoreJobs:
         self._finish_job(job, Kind.END if job.streamed else Kind.ERROR, body, now)
 
     def reply_item(self, job: ClientJob, body: bytes) -> None:
-        """Queue one item of a job's reply stream."""
         job.streamed = True
         job.link.send_queue.put(item := QueuedEnvelope(Kind.ITEM, "", job.number, body))
         job.reply.sent(len(item.body))  # the queue may have removed type notes

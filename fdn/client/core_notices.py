@@ -16,7 +16,6 @@ if TYPE_CHECKING:
 
 __all__ = ("CLOSED", "TOO_SLOW", "UNSUBSCRIBED", "CoreNotices")
 
-# The reasons for a drop.
 CLOSED: Final = "the client was closed"
 TOO_SLOW: Final = "the program reads too slowly"
 UNSUBSCRIBED: Final = "the subscription was closed"
@@ -46,7 +45,6 @@ class CoreNotices:
         self.drops = DropLog(self.warn, self._flush_after)
 
     def warn(self, text: str) -> None:
-        """Log a warning."""
         self._emit(LogNotice(text, True))
 
     def warn_once(self, text: str) -> None:

@@ -143,7 +143,6 @@ class Driver:
             timeout_s=timeout,
             reconnect=reconnect,
             rand=rand,
-            # The first request id.
             number=random_bits(56),
         )
         self._cluster = self._core.connection.known_cluster  # the `source` of its handlers' scopes
@@ -245,7 +244,6 @@ class Driver:
 
     @functools.cached_property
     def _durable_subscriptions(self) -> set[Any]:
-        """The open durable subscriptions."""
         return set()
 
     def _is_in_handler(self) -> bool:
@@ -401,7 +399,6 @@ class Driver:
         send_options: dict[int, Any],
     ) -> Steps[Pending]:
         """Return the steps that send a call with a request stream."""
-        # `retry` is an `fdn.Retry`, a number or None.
         if getattr(retry, "retries", retry):
             raise BadRequest(
                 f"the call of {target} has retry= and items=", hint="omit retry=: items cannot be sent twice"

@@ -161,7 +161,6 @@ def events_of(received: ReceivedEnvelope, decodes: bool = False) -> list[ClientE
     if made is EncodedEvent:
         payloads = received.body.bodies()
     origin = named if isinstance(named := received.meta.get(Meta.ORIGIN), str) else ""
-    # For speed, `tuple.__new__` bypasses the named tuple's constructor.
     new = tuple.__new__
     if Meta.HEADS not in received.meta:
         # In the order of `_EventFields`: `missed` is 0, and `redelivered` is False.
@@ -190,7 +189,6 @@ class Inbox:
     """The protocol state and the event queue of one subscription. The core resubscribes on every connection.
 
     Args:
-        pattern: The subject or pattern.
         queue: The consumer group, or empty.
         number: The subscription's id on the wire.
         policy: What a full queue does, as on a node; or None.

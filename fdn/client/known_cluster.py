@@ -27,9 +27,6 @@ _AVOID_S: Final = 60.0
 class KnownCluster:
     """The last cluster id that a client has seen.
 
-    Args:
-        warn: Logs a warning.
-
     Attributes:
         store: The first store id that a node has announced; empty if none.
         is_store_confirmed: Whether the present node is known to serve that store.

@@ -45,7 +45,6 @@ class MemoryClientSocket:
         endpoint: The `memory://` address of the channel.
         key: The client's public key, or None.
         blocks: Whether a blocking client uses the connection.
-        client: The client's id.
         silence_s: The length of a cut that ends the connection.
     """
 
@@ -66,7 +65,6 @@ class MemoryClientSocket:
         self.descriptors = (self._reader,)
         self._lock = threading.Lock()  # the node's loop writes, and a blocking client's threads read
         self._messages: collections.deque[tuple[bytes, list[bytes]]] = collections.deque()
-        # Whether the pipe holds its one byte.
         self._is_readable = False
         self._ended_by = 0  # the event that a ZeroMQ monitor would report
         self._listener: MemoryListener | None = None
@@ -99,12 +97,10 @@ class MemoryClientSocket:
                 self.on_listener_closed()
 
     def send(self, frame: bytes, flags: int) -> None:
-        """Send one frame."""
         if self._listener is not None:
             self.cable.up.post(self._listener.on_frame, self._source, frame)
 
     def send_multipart(self, frames: tuple[bytes, memoryview], flags: int, copy: bool) -> None:
-        """Send a frame and its attachment."""
         if self._listener is not None:
             self.cable.up.post(self._listener.on_frame, self._source, frames[0], frames[1:])
 
@@ -119,7 +115,6 @@ class MemoryClientSocket:
         """Return the value of `zmq.EVENTS`. As in ZeroMQ, that consumes the descriptor's edge."""
         with self._lock:
             if self._is_readable and not self._ended_by:
-                # Take the one byte out of the pipe. The flag becomes False.
                 self._is_readable = not os.read(self._reader, 1)
         return zmq.POLLOUT | (zmq.POLLIN if self._messages else 0)
 
@@ -166,7 +161,6 @@ class MemoryClientSocket:
     def _wake(self) -> None:
         with self._lock:
             if not self._is_readable and not self.closed:
-                # Put one byte into the pipe, which wakes the driver. The flag becomes True.
                 self._is_readable = bool(os.write(self._writer, b"\0"))
 
 

@@ -40,9 +40,6 @@ _STAY_S: Final = 4.0  # after a move, a drain notice of the same node is ignored
 class ClientMoves:
     """The polls for the members, and the pending move, of one client.
 
-    Args:
-        rand: Returns a random number from 0 to 1.
-
     Attributes:
         members_request: The last request for the members.
         polls_at: The time at which the core must call `poll`; 0 without a connection.
@@ -179,7 +176,6 @@ class ClientMoves:
         request.signal.add(lambda: self._on_members(request, now))
         self._core.call(request, encode(None))
         self.members_request = request
-        # Jitter: from half to one and a half times the interval.
         self.polls_at = now + _MEMBERS_EVERY_S * (0.5 + self._rand())
 
     def _on_members(self, request: Pending, now: float) -> None:

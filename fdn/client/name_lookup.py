@@ -30,7 +30,6 @@ class NameLookup:
 
     @property
     def done(self) -> bool:
-        """Whether the lookup has ended."""
         return self._query.done()
 
     def hosts(self) -> list[str]:

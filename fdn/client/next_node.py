@@ -55,7 +55,6 @@ class SeedAddresses:
         return endpoint in self._seeds
 
     def has_other_than(self, endpoint: str) -> bool:
-        """Return whether any endpoint other than `endpoint` is known."""
         return any(each != endpoint for each in (*self._remembered, *self._seeds))
 
     def candidates(self, members: Sequence[str], excluded: str) -> list[str]:

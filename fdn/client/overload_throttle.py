@@ -41,7 +41,6 @@ class OverloadThrottle:
             in_flight: The number of calls in flight.
             waiting: The number of senders that wait for space in the send queue. At 0 the burst is over, and the
                 throttle switches off.
-            now: The current time.
         """
         if not waiting:
             self.ends_at = 0.0

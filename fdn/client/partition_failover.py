@@ -238,7 +238,6 @@ class PartitionFailover(ConnectionListener):
         if self._own_side is None or not self._own_side.is_cut_off:
             self.reset()
         elif self._is_needed:
-            # Sorting by a random key shuffles the endpoints.
             self._untried = sorted(filter(None, self._own_side.lost.values()), key=lambda _: self._rand())
             self._untried = self._core.connection.addresses.candidates(self._untried, self._core.connection.endpoint)
             del self._untried[_CANDIDATES_MAX:]

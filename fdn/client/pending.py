@@ -28,7 +28,6 @@ class Pending:
 
     Args:
         target: The called name, or the event's subject.
-        channel: The channel that carries the request.
         number: The request id.
         deadline_at: The time at which the caller gives up.
 
@@ -114,7 +113,6 @@ class Pending:
                 self.on_over()
 
     def fail(self, error: Error) -> None:
-        """End the call with an error."""
         if not self.over:
             self.error = error
             Pending.finish(self, NIL)  # a subclass takes `finish` for a success

@@ -47,11 +47,7 @@ _SEQUENCE_MASK: Final = 2**63 - 1
 
 
 class PublishOperations:
-    """Publishes the events of one client, and knows which subjects the durable streams store.
-
-    Args:
-        clock: Returns monotonic seconds.
-    """
+    """Publishes the events of one client, and knows which subjects the durable streams store."""
 
     def __init__(self, operations: ClientOperations, clock: Callable[[], float]) -> None:
         self._operations = operations
@@ -160,7 +156,6 @@ class PublishOperations:
             return None
         body, headers = encode(payload, always_note), headers_of(headers)
         deadline_at = yield from self._wait_for_receiver("events", subject)
-        # The result is None if no stream stores the subject.
         published = yield from self._store(subject, body, headers, send_options, id)
         if published is None:
             pending = Pending(subject, "events", self._core.new_number(), deadline_at)

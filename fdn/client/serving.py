@@ -50,10 +50,7 @@ class ClientJob:
     """One incoming CALL or CAST for a handler of this client.
 
     Args:
-        service: The service that handles the job.
-        received: The envelope.
         link: The link that has delivered the job, and that carries its reply.
-        now: The current time.
 
     Attributes:
         target: The called name.
@@ -160,7 +157,6 @@ class ServedName:
     Args:
         name: `service.method`, or the name of a function service.
         number: The service's id on the wire.
-        version: The version of the service.
         capabilities: The capabilities that callers can select with `match`.
         concurrency: The maximum number of running jobs.
         takes_items: Whether the handler takes a request stream.
@@ -405,7 +401,6 @@ class ServedName:
                 del self._queued_by_series[job.series]
             if job.over or (job.deadline_at and job.deadline_at <= now):
                 job.over = True  # the caller no longer waits
-                # Count only casts, whose number is 0.
                 self.expired += not job.number
                 continue
             self.running += 1

@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 
 __all__ = ("SHORT_HOLD_S", "TTL_S", "ClientLease", "send_consensus_request")
 
-# The default length of a lease.
 TTL_S: Final = 15.0
 SHORT_HOLD_S: Final = 0.05  # a shorter hold sends no long poll for its revocation
 _RENEWALS: Final = 3  # renewals within one TTL

@@ -26,7 +26,6 @@ class Signal:
         self._wakes[wake] = None
 
     def discard(self, wake: Callable[[], object]) -> None:
-        """Remove a callback."""
         self._wakes.pop(wake, None)
 
     def fire(self) -> None:

@@ -347,7 +347,6 @@ class BaseSubscription(EventSource[ClientEvent[Decoded]]):
     def _consume(
         self, handler: Callable[[Any], Any], retries: int | None, concurrency: int, key_of: Any, may_outlive: bool
     ) -> None:
-        """Start the handler."""
         from fdn.receiving.consumer import Consumer
 
         # A retry decodes its event again, and an event that waits for its key counts with its size.

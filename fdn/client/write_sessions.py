@@ -72,7 +72,6 @@ class WriteSessions:
         self._expires_at = 0.0
         self._connection = port.client._core.connection
         self._confirmed_on = 0  # the number of the connection on which the session was opened or renewed
-        # The number of writes that are opening a session now.
         self._openers = 0
         self._changed = Signal()
         self._limiter = ConsensusRequestLimiter(self._operations, port.steady, _WRITES_MAX)
@@ -216,5 +215,4 @@ class EphemeralSessions(WriteSessions):
         self._operations.core.notices.warn(
             "this client has lost its ephemeral keys, because its session was not renewed"
         )
-        # This makes the method a generator, which never waits.
         yield from ()

@@ -59,10 +59,7 @@ class EventTrees:
     """Broadcasts and receives events along trees. All methods belong to the data plane's loop.
 
     Args:
-        node: This node's id.
-        generation: This node's boot generation.
         deliver: Called once for each event of another node, with that node's id, in the order of publication.
-        on_gap: Called when events are lost.
     """
 
     def __init__(
@@ -153,7 +150,6 @@ class EventTrees:
 
     def _report_lost(self, publisher: str, count: int) -> None:
         """Report a gap, whose subjects are unknown."""
-        # ">" is the pattern that matches every subject.
         self._data_links.on_dropped("event", ">", f"the broadcast tree of {publisher} has not brought them", count)
         self._on_gap()
 

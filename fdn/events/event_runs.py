@@ -81,14 +81,12 @@ class SharedRun:
 
     @classmethod
     def of(cls, origin: str, heads: Sequence[Head], bodies: Sequence[msgspec.Raw]) -> "SharedRun":
-        """Return the run of some events."""
         subject = heads[0][0]
         is_plain = heads[-1] == (subject, None) and heads.count((subject, None)) == len(heads)
         return cls(subject, origin, None if is_plain else heads, len(bodies), None, bodies)
 
     @classmethod
     def of_envelopes(cls, origin: str, events: Sequence[Envelope]) -> "SharedRun":
-        """Return the run of some EVENT envelopes."""
         return cls.of(origin, [(it.to, it.meta) for it in events], [it.body for it in events])
 
     @functools.cached_property

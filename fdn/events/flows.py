@@ -33,8 +33,6 @@ class EventFlows:
     """Computes the `FlowKeys` of a subject's events. All methods belong to the data plane's loop.
 
     Args:
-        node: This node's id.
-        local: The subscriptions of this node.
         interests: The routing table with the subscriptions of all members.
         allowances: The send limits that full subscriptions on other nodes have set.
     """

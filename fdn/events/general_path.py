@@ -44,7 +44,6 @@ class GeneralPath:
     """Sends one event to all its receivers. All methods belong to the data plane's loop.
 
     Args:
-        node: This node's id.
         trees: Broadcasts the events that have too many receivers for direct links.
         get_backlogs: Returns the component that holds the events for blocked members.
 

@@ -164,7 +164,6 @@ class HandledSubscription(Subscription[Any]):
         self._receiver = node_name, node_id
         self._intercept = intercept
         is_coroutine = is_async_handler(handler)
-        # the decoder of a handler that takes only the payload
         takes_payload = self._signature.context_name is None and self._signature.event_class is None
         single = self._signature.single if takes_payload else None
         self._fast_decode = single.decode if single is not None and intercept is None and not retries else None

@@ -174,7 +174,6 @@ class Interests:
     """Maps subjects to interested nodes. This node's own interests take effect at once.
 
     Args:
-        me: This node's id.
         own: Returns the changes of this node's interests since its last call: True for a new interest, and False for a
             removed one. Call `own_changed` after a change.
 
@@ -380,7 +379,6 @@ class Interests:
         return [it for it in found if it[1].lost or self._may_subscribe(it[0], subject)]
 
     def _build_route(self, found: Iterable[tuple[str, Interest]]) -> SubjectRoute:
-        # These dicts with None values are ordered sets of node ids.
         plain: dict[str, None] = {}
         groups: dict[str, list[_GroupMember]] = {}
         patterns: dict[str, list[str]] = {}

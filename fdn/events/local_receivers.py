@@ -123,8 +123,6 @@ class LocalReceivers:
     """The receivers of an event on its publisher's node. All methods belong to the data plane's loop.
 
     Args:
-        node: This node's id.
-        here: The subscriptions of this node.
         timeout_s: How long a publisher waits for a subscription without progress.
 
     Attributes:

@@ -28,7 +28,6 @@ class LocalQueueGroup:
     """The subscriptions of one queue group on this node. `fdn.events.queue_groups` has the rule of the choice.
 
     Args:
-        members: All members.
         owners: By name, the members that own keys.
         blocked: The members that take no turn while another one does. They keep their keys.
         pins: The keys that stay with a member.

@@ -90,9 +90,6 @@ class Publisher:
     """Sends one node's events. All methods belong to the data plane's loop.
 
     Args:
-        node: This node's id.
-        generation: This node's boot generation.
-        here: The subscriptions of this node.
         interests: The routing table with the interests of all members.
         trees: Broadcasts the events that have too many receivers for direct links.
 
@@ -496,7 +493,6 @@ class Publisher:
 
     def on_view(self, view: View) -> None:
         """Apply a membership change: forget the former members."""
-        # The first argument is the number of other members.
         self.general.savings.on_members(max(0, len(view.offers) - 1), self.published)
         self.general.direct_max = view.direct_max
         if self.backlogs is not None:

@@ -82,10 +82,7 @@ class Events:
     """The subscriptions of one node, and the events that arrive for them. All methods run on the data plane's loop.
 
     Args:
-        node: This node's id.
         node_name: This node's name, for `Context.node`.
-        generation: This node's boot generation.
-        interceptors: The interceptors that wrap every handler.
         announce: Gossips this node's interests, and returns the names of the living members that have not confirmed
             them within the given timeout. With None it does not wait.
 

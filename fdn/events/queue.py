@@ -155,7 +155,6 @@ class EventQueue:
     """A queue of events with limits on count and bytes, and an overflow policy.
 
     Args:
-        policy: The action when the queue is full.
         events_max: The number of events at which the queue is full.
         bytes_max: The payload bytes at which the queue is full. The last accepted event may exceed the limit.
 

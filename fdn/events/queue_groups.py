@@ -93,7 +93,6 @@ class QueueGroup:
         return next((node for node in self.standby if node not in avoid), None)
 
     def node_of(self, key: Key) -> str:
-        """Return the node of the member that owns a key."""
         if (node := self._by_key.get(key)) is None:
             if len(self._by_key) >= _KEYS_MAX:
                 self._by_key.clear()

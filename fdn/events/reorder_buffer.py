@@ -58,9 +58,7 @@ class EventReorderBuffer(Generic[T]):
         """Add an event that has arrived for the first time. Return the events that can be delivered now, in order.
 
         Args:
-            publisher: The publisher's node id.
             generation: The publisher's boot generation. Each generation counts from 1.
-            number: The event's sequence number.
         """
         known = self._publishers.get(publisher)
         ready: list[T] = []

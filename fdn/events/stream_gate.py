@@ -126,11 +126,8 @@ class StreamGate:
         self.sink: EventSink | None = None
         self.on_change: list[Callable[[], None]] = []
         self.is_active = False
-        # starts the streams part; `attach` sets it
         self._load: Callable[[], None] = lambda: None
-        # The class docstring explains these flags.
         self._is_joining = self._lacks_records = self._has_streams = self._is_unsure = self._is_closed = False
-        # wakes the publishers that wait in `settled`
         self._changed = asyncio.Event()
         # runs while the node waits for a former cluster
         self._alone_timer: asyncio.TimerHandle | None = None
@@ -274,7 +271,6 @@ class StreamGate:
         """Fail the events that are held."""
         self._is_closed = True
         if self._early_events is not None and (self._members_min > 1 or self._knows_others):
-            # `abandon` warns of the buffered events that no stream has stored.
             self._early_events.abandon()
         for timer in filter(None, (self._alone_timer, self._stragglers_timer)):
             timer.cancel()
@@ -384,7 +380,6 @@ class StreamGate:
 
     def _no_stream(self, subject: str, demand: str) -> Error:
         """Return the error for an event that demands a stream, although no known stream stores its subject."""
-        # the first match, if any
         for name in self._declared.matching(subject):
             return NotFound(
                 f"this node declares the stream {name} for {subject!r}, but the stream was removed or changed",

@@ -237,7 +237,6 @@ class Subscription(OnLoop[I_co]):
         self._withdraw = withdraw
         self._log = FailureLog(loop, "%d event(s) failed, the last of %s: %s")
         self._closed = False
-        # readers wait for an event, and senders for space
         self._readers: list[asyncio.Future[None]] = []
         self._senders: dict[asyncio.Event, None] = {}  # each keeps its place until it has sent
         self._reads = 0

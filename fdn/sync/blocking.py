@@ -200,7 +200,6 @@ def add_blocking_forms(
 
     def make(name: str) -> Any:
         member = getattr(source, name)
-        # Unwrap a property or a cached property. For a plain method, `function` is `member` itself.
         function = getattr(member, "fget", None) or getattr(member, "func", member)
         # Unless the blocking class caches the attribute itself, the asyncio object's cache holds it.
         target = member.__get__ if function is not member and attribute is property else function
@@ -218,7 +217,6 @@ def add_blocking_forms(
 
     for name in dir(source):
         if not name.startswith("_") and name not in without:
-            # `make` runs only at the first use of the name.
             add_lazily(blocking_class, name, functools.partial(make, name))
 
 

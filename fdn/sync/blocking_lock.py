@@ -29,7 +29,6 @@ class ClientClaim(BaseClaim):
     """
 
     def __enter__(self) -> "ClientClaim":
-        # `block_place` identifies the `with` block, so that each exit is paired with its entry.
         return cast("ClientClaim", at_once(self._enter(block_place(threading.get_ident()))))
 
     def __exit__(

@@ -230,7 +230,6 @@ class Client(BlockingDriver, BlockingClientVerbs):
         if delivery is not None or confirm:
             cast = functools.partial(self._publishing.cast_acknowledged, delivery=delivery, confirm=confirm)
             self._send("cast", cast, target, payload, headers, send_options, needs_result=confirm)
-        # The fast path never waits. The slow path is a full operation, which may wait.
         elif not self._post(self._operations.try_cast, target, payload, headers, send_options):
             self._send("cast", self._operations.cast, target, payload, headers, send_options)
 
@@ -431,5 +430,4 @@ class Client(BlockingDriver, BlockingClientVerbs):
         self._in_background(lambda: feed(self, pending, items))
 
 
-# Give `Client` a blocking form of each public member of `ClientMethods` that it does not define itself.
 add_blocking_forms(Client, ClientMethods, Client._forward, functools.cached_property, of="fdn.Client")

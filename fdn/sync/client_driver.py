@@ -135,7 +135,6 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             if self._deferred.senders:
                 self._pass_interrupted_sender()
             while True:
-                # An operation is a generator that yields each `Wait`, and returns its result.
                 self._wait(next(steps))
         except StopIteration as done:
             result: T = done.value

@@ -38,7 +38,6 @@ class WatchedDescriptors:
         self.poller: ClientIoThread | None = None
 
     def add(self, descriptor: int) -> None:
-        """Begin to poll a descriptor."""
         self.descriptors.add(descriptor)
         self.has_changed = True
 

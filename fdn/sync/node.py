@@ -534,7 +534,6 @@ class Node(BlockingNodeVerbs):
             self._deferred.wait_all(self)
         if "items" in options:
             options["items"] = self._items(options["items"])
-        # `HANDLES` names the members that return a handle, such as `kv`.
         if name in async_node.HANDLES:
             # a handle runs on the calling thread, over this object's `BlockingPort`
             return at_once(method(self, *arguments, **options))
@@ -684,5 +683,4 @@ def _forward(node: Node, /, *arguments: Any, **options: Any) -> Any:
     return node._forward(*arguments, **options)  # looked up at each call, because a subclass overrides it
 
 
-# Give `Node` a blocking form of each public member of `fdn.Node` that it does not define itself.
 add_blocking_forms(Node, async_node.Node, _forward, of="fdn.Node", without=("aclose",))

@@ -36,8 +36,6 @@ class NodeStream(BlockingStream[T]):
     """A streamed reply to a blocking node. Use `with` or `close()` to stop the remote generator early."""
 
     def __init__(self, node: "Node", stream: Stream[T]) -> None:
-        # `_do` runs a coroutine on the node's loop, and blocks for its result. `_do_unless_stopped` skips it on a
-        # stopped node.
         super().__init__(stream, node._do, node._do_unless_stopped)
 
     def __repr__(self) -> str:
@@ -76,7 +74,6 @@ class NodeSubscription(OnThreads[Event[T] | G_co]):
     def _consume(
         self, handler: Callable[[Any], Any], retries: int | None, concurrency: int, key_of: Any, may_outlive: bool
     ) -> None:
-        """Start the handler."""
         if isinstance(handler, AnnotatedHandler):
             self._subscription._decode_body = handler.decode
             self._takes_gaps = handler.takes_gaps

@@ -91,7 +91,6 @@ class Absences:
         return copies
 
     def close(self) -> None:
-        """Stop the timer."""
         self._closed = True
         cancel(self._timer)
 

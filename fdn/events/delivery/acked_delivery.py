@@ -97,7 +97,6 @@ class AckedDelivery:
     """Drives acknowledged delivery for one node. All methods belong to the data plane's loop.
 
     Args:
-        node: This node's id.
         publish_fact: Publishes a `DeliveryGivenUp` fact when copies are given up.
         here: This node, as the origin of its own casts.
         allowances: The send limits that full services on other nodes have set.
@@ -259,7 +258,6 @@ class AckedDelivery:
             message.meta |= self._events.publisher.new_stamp()
         if route.is_forked or guarantees.crossing:
             message.meta |= {**self._events.publisher.new_event_id(), **(guarantees.crossing or {})}
-        # A plain subscriber is one outside any queue group.
         plain_here = self._node in route.nodes
         # The destination and the queue group of each copy. The group is empty for plain subscribers.
         copies = [((node, _EVENTS), "") for node in route.nodes if node != self._node]
@@ -291,7 +289,6 @@ class AckedDelivery:
         if route.clients:
             self._for_clients.keep(message, route)
         self._submit(message, copies, guarantees.label, self._absences.copies(route, message) if route.absent else ())
-        # for the statistics of saved sends
         self._events.publisher.general.savings.on_other_event(len(copies))
         self._sends += 1
         if self._sends >= self._sends_per_pass_max:

@@ -16,7 +16,6 @@ class RetransmitBackoff:
     Args:
         min_s: The base delay, before the first retransmission.
         max_s: The upper limit of the delay.
-        rng: The source of randomness.
     """
 
     __slots__ = ("_max_s", "_min_s", "_random")

@@ -30,7 +30,6 @@ class CausalPast:
     """The causal predecessors of this node's next message, by label: the messages that it has sent or received.
 
     Args:
-        me: This node's id.
         labels_max: The number of labels tracked. The least recently used label is evicted, and starts again without
             predecessors.
         dependencies_max: The number of dependencies kept for one label.

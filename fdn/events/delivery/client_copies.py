@@ -53,7 +53,6 @@ class ClientCopies:
     """The copies of one publisher, within `delivery.unhandled_max` and `delivery.unhandled_bytes_max`.
 
     Args:
-        node: This node's id.
         submit: Passes a message to `sender`, with the destination and the group of each copy, and a causal label.
     """
 

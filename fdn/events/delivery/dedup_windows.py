@@ -34,7 +34,6 @@ class SettledNumbers:
         self._above: set[int] = set()
 
     def has(self, number: int) -> bool:
-        """Return whether a number is settled."""
         return number <= self.upto or number in self._above
 
     def settle(self, number: int) -> None:

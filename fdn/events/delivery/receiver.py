@@ -101,7 +101,6 @@ class Receiver:
     """Decides which received messages are delivered now, held back, or dropped as duplicates.
 
     Args:
-        me: This node's id.
         is_member: Returns whether a node may still send. No message waits for a node that cannot.
         window_max: Numbers of one stream that are accepted past the first missing one.
         held_max: Messages held back, over all streams.
@@ -170,7 +169,6 @@ class Receiver:
             if held is not None and held.previous != tag.previous:  # the sender has given up the former predecessor
                 unblocked += self._replace_predecessor(held, inbound, tag.previous)
             return self._ready(unblocked)
-        # All numbers up to `upto` are settled.
         if number > inbound.progress.upto + self._window_max:
             self._overflowed += 1
             return self._ready(unblocked)

@@ -71,9 +71,6 @@ class Redelivery:
     """Carries out the effects of a `Sender`. All methods belong to the data plane's loop.
 
     Args:
-        node: This node's id.
-        routing: The routing table of events.
-        route_of: Returns the route of a target.
         for_clients: Keeps the events of clients without a queue group, which need no copy at their former node.
         members: Returns the nodes that can take a message, by envelope kind, subject and group.
         absent_members: Returns the silent and wedged nodes of a copy's group.

@@ -109,7 +109,6 @@ class Sender:
         copies_max: Unacknowledged copies, over all nodes.
         bytes_max: Unacknowledged payload bytes, over all nodes.
         window_max: Numbers of one stream that may be in flight.
-        backoff: Computes the delay before a copy is retransmitted.
         rng: Generates stream ids.
 
     Attributes:
@@ -316,7 +315,6 @@ class Sender:
         return self._reroute(dict.fromkeys(filter(can_move, self.copies_for(node))), reason)
 
     def copies_for(self, node: str) -> list[MessageCopy]:
-        """Return the open copies for a node."""
         return [copy for outbound in self._streams_to(node) for copy in outbound.open.values()]
 
     def has_stream(self, node: str) -> bool:
@@ -330,7 +328,6 @@ class Sender:
         return [destination for destination, outbound in self._streams.items() if outbound.open]
 
     def has_open(self, destination: Destination) -> bool:
-        """Return whether a destination has open copies."""
         outbound = self._streams.get(destination)
         return outbound is not None and bool(outbound.open)
 
@@ -492,7 +489,6 @@ class Sender:
         return effects
 
     def is_open(self, destination: Destination, stream: int, number: int) -> bool:
-        """Return whether this number of a stream is still open."""
         outbound = self._streams.get(destination)
         return outbound is not None and outbound.stream == stream and number in outbound.open
 
@@ -568,7 +564,6 @@ class Sender:
                 self._pinned[selector] = copy.destination, count + 1
 
     def _remove_from_stream(self, copy: MessageCopy) -> None:
-        """Remove a copy from its stream."""
         outbound = self._streams[copy.destination]
         del outbound.open[copy.number]
         if copy.kept_until:

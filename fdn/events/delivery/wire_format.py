@@ -51,7 +51,6 @@ _Numbers = Annotated[list[int], msgspec.Meta(max_length=_HANDLED_MAX)]
 # The body of a report is (handled numbers, returned numbers).
 _handled_decoder = msgspec.msgpack.Decoder(tuple[_Numbers, _Numbers])
 _query_decoder: "msgspec.msgpack.Decoder[list[int]]" = msgspec.msgpack.Decoder(_Numbers)
-# The body of an ACK is (upto, ranges, refused), as in `DeliveryAck`.
 _ack_decoder = msgspec.msgpack.Decoder(tuple[int, list[tuple[int, int]], list[int]])
 
 
