@@ -532,7 +532,7 @@ class ClientOperations:
     def next_request(self, job: ClientJob) -> Steps[Any]:
         """Return the body of the next item of a job's request stream, or `END`."""
         assert job.request is not None
-        self.core.begin_items(job)
+        self.core.grant_items(job)
         while not len(job.request):
             if job.request.ended:
                 if job.request.error is not None:

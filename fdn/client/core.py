@@ -105,7 +105,7 @@ class Core(CoreJobs, ConnectionListener):
         number: int,
     ) -> None:
         self._effects: list[Effect] = []
-        self._reconnect = reconnect
+        self.reconnects = reconnect
         self._rand = rand
         self._number = number
         self.node = node
@@ -146,11 +146,6 @@ class Core(CoreJobs, ConnectionListener):
         self._throttle = OverloadThrottle()
         self.stream_changes = 0
         self.denied: Error | None = None
-
-    @property
-    def reconnects(self) -> bool:
-        """Whether the client connects to another node after losing the current one."""
-        return self._reconnect
 
     @property
     def serves(self) -> bool:
@@ -216,10 +211,6 @@ class Core(CoreJobs, ConnectionListener):
         effects = self._effects[:]
         self._effects.clear()
         return effects
-
-    def on_frame(self, channel: str, frame: bytes, now: float, attachments: Sequence[bytes] = ()) -> None:
-        """Handle a received frame."""
-        self.connection.on_frame(channel, frame, now, attachments)
 
     def tick(self, now: float) -> None:
         """Handle all expired timers."""
@@ -322,7 +313,6 @@ class Core(CoreJobs, ConnectionListener):
         *,
         headers: Mapping[str, str] | None = None,
         streams: bool = False,
-        deadline_at: float | None = None,
         send_options: Mapping[int, Any] | None = None,
     ) -> None:
         """Queue a CALL, and register `pending` to receive its reply.
@@ -330,7 +320,6 @@ class Core(CoreJobs, ConnectionListener):
         Args:
             body: The encoded payload.
             streams: Whether a request stream follows.
-            deadline_at: The deadline that the callee gets. None uses the deadline of `pending`.
             send_options: Further meta, such as the key, priority and trace.
         """
         meta = {}
@@ -344,9 +333,8 @@ class Core(CoreJobs, ConnectionListener):
             meta[Meta.WINDOW] = pending.reply.window
         if streams:
             meta[Meta.REQUEST_STREAM] = True
-        deadline_at = pending.deadline_at if deadline_at is None else deadline_at
         pending.outgoing = QueuedEnvelope(
-            Kind.CALL, pending.target, pending.number, body, deadline_at, meta, pending.on_sent
+            Kind.CALL, pending.target, pending.number, body, pending.deadline_at, meta, pending.on_sent
         )
         self._send_queues[pending.channel].put(pending.outgoing)
         self._calls[pending.number] = pending
@@ -497,7 +485,7 @@ class Core(CoreJobs, ConnectionListener):
         self.moves.on_disconnected()
         self.failover.reset()
         self.receivers.on_lost(lost, now)
-        if not self._reconnect:
+        if not self.reconnects:
             self._end_for_good(error)
 
     def on_resumed(self) -> None:
@@ -514,7 +502,7 @@ class Core(CoreJobs, ConnectionListener):
             kept.on_lost(links)
         for pending in [each for each in self._calls.values() if self.link_of(each) in links]:
             pending.link = None
-            if pending.sent or not self._reconnect:
+            if pending.sent or not self.reconnects:
                 del self._calls[pending.number]
                 pending.fail(
                     Unreachable(
@@ -594,9 +582,9 @@ class Core(CoreJobs, ConnectionListener):
                 self._on_cancel(jobs[received.id], received.body)
             case Kind.CORE if received.to == _DRAINING and channel == "coordination":
                 self.moves.on_drain_notice(received.body, now)
-            case Kind.CORE if received.to == _CUT_OFF and channel == "coordination" and self._reconnect:
+            case Kind.CORE if received.to == _CUT_OFF and channel == "coordination" and self.reconnects:
                 self.failover.on_notice(now)
-            case Kind.CORE if received.to == _WEDGED and channel == "coordination" and self._reconnect:
+            case Kind.CORE if received.to == _WEDGED and channel == "coordination" and self.reconnects:
                 self.moves.on_wedge_notice(now)
             case Kind.CORE if received.to == "fdn.node_keys" and self.connection.on_node_keys is not None:
                 self.connection.on_node_keys(received.body)

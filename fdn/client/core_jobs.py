@@ -66,15 +66,17 @@ class CoreJobs:
             self.drops.report("cast", service.name, EXPIRED, service.expired)
             service.expired = 0
 
-    def begin_items(self, job: ClientJob) -> None:
+    def grant_items(self, job: ClientJob) -> None:
         """Send credit for a job's request stream, because its handler is ready to read."""
-        self._grant_items(job)
+        granted = job.request.grant() if job.request is not None and not job.over else None
+        if granted is not None:
+            job.link.send_queue.put(QueuedEnvelope(Kind.CREDIT, TO_CALLEE, job.number, encode(granted)))
 
     def take_request(self, job: ClientJob) -> Any:
         """Take the oldest item of a job's request stream, and send new credit if it is due. There must be an item."""
         assert job.request is not None
         item = job.request.take()
-        self._grant_items(job)
+        self.grant_items(job)
         return item
 
     def reply(self, job: ClientJob, value: Any, now: float) -> None:
@@ -274,11 +276,6 @@ class CoreJobs:
         link.jobs.clear()
         for service, since in list(link.held_services.items()):
             self._end_hold(service, link, since)
-
-    def _grant_items(self, job: ClientJob) -> None:
-        granted = job.request.grant() if job.request is not None and not job.over else None
-        if granted is not None:
-            job.link.send_queue.put(QueuedEnvelope(Kind.CREDIT, TO_CALLEE, job.number, encode(granted)))
 
     def _on_backlogged(self, messages: int, now: float) -> None:
         """Count messages to a half-full queue, and pause reading after every `_READ_PAUSE_MESSAGES` of them."""

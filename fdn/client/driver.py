@@ -188,7 +188,6 @@ class Driver:
         if not connection.connected and connection.phase is Phase.IDLE:
             self.id = self._new_id()
             self._core.rename(self.id, self.name, random_bits(56))
-            vars(self._operations).pop("warnings", None)
             self._set_up()
             self._forked_pid = os.getpid()
         else:

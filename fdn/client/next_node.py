@@ -35,15 +35,10 @@ class SeedAddresses:
         self.seeds_only = False
         self._seeds = tuple(dict.fromkeys(seeds))
         self._rand = rand
-        self._remembered: tuple[str, ...] = ()
+        self.remembered: tuple[str, ...] = ()  # the endpoints of the usable members that a node has last reported
         self._lost = self._preferred = ""
         self._failed_rounds = 0
         self._expects_restart = False
-
-    @property
-    def remembered(self) -> tuple[str, ...]:
-        """The endpoints of the usable members that a node has last reported."""
-        return self._remembered
 
     @property
     def seed_count(self) -> int:
@@ -55,7 +50,7 @@ class SeedAddresses:
         return endpoint in self._seeds
 
     def has_other_than(self, endpoint: str) -> bool:
-        return any(each != endpoint for each in (*self._remembered, *self._seeds))
+        return any(each != endpoint for each in (*self.remembered, *self._seeds))
 
     def candidates(self, members: Sequence[str], excluded: str) -> list[str]:
         """Return the members and then the seeds, each once, without the endpoint `excluded`."""
@@ -74,7 +69,7 @@ class SeedAddresses:
         )
         usable = sorted((endpoint for endpoint in found if endpoint), key=lambda _: self._rand())
         if usable:
-            self._remembered = tuple(usable[:_REMEMBERED_MAX])
+            self.remembered = tuple(usable[:_REMEMBERED_MAX])
 
     def on_lost(self, endpoint: str) -> None:
         """Note that the connection to `endpoint` was lost, so that later rounds try it last."""
@@ -110,7 +105,7 @@ class SeedAddresses:
         return bool(self.avoided_tag) and self.avoided_tag in member.get("tags", ())
 
     def _shuffled(self) -> list[str]:
-        return sorted(self._remembered, key=lambda _: self._rand())
+        return sorted(self.remembered, key=lambda _: self._rand())
 
 
 def host_name(endpoint: str) -> str:

@@ -368,7 +368,7 @@ def test_a_request_stream_is_granted_when_the_handler_is_ready(world: World):
     call_in(world, 5, meta={19: True})
     [job] = jobs(world)
     assert world.sent("data") == []
-    world.core.begin_items(job)
+    world.core.grant_items(job)
     [credit] = world.sent("data")
     assert (credit.kind, credit.to, credit.id, credit.body) == (Kind.CREDIT, "request", 5, [256, 1024 * 1024])
     world.hear("data", *((Kind.ITEM, "request", 5, 0, None, n) for n in range(128)), (Kind.END, "request", 5))

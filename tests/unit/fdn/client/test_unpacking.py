@@ -46,7 +46,7 @@ def test_an_undecodable_value_spoils_only_itself(world, bad):
         (Kind.ITEM, items.number, b"\x01"),
         (Kind.REPLY, good.number, b"\x02"),
     )
-    world.core.on_frame("data", data, world.now)
+    world.core.connection.on_frame("data", data, world.now)
     assert (plain(good.result()), plain(items.reply.take())) == (2, 1)
     for call in spoilt, failed:
         with pytest.raises(fdn.BadRequest, match="cannot decode"):
@@ -60,7 +60,7 @@ async def test_an_undecodable_event_costs_no_other(bad, is_run, caplog):
     async with Cluster(1) as cluster, cluster.client() as client, await client.subscribe("x") as events:
         number, bodies = events._inbox.number, (b"\x01", bad, bad, b"\x02")
         envelopes = [(Kind.RUN, number, array(bodies))] if is_run else [(Kind.EVENT, number, it) for it in bodies]
-        client._core.on_frame("events", frame(*envelopes), client._clock())
+        client._core.connection.on_frame("events", frame(*envelopes), client._clock())
         assert [(it.payload, it.missed) for it in (await anext(events), await anext(events))] == [(1, 0), (2, 2)]
     assert "cannot decode" in caplog.text
 

@@ -88,7 +88,7 @@ class World:
 
     def hear(self, channel: str, *envelopes: Any) -> None:
         """These come in, as one batch."""
-        self.core.on_frame(channel, b"\x01" + msgpack.packb(envelopes), self.now)
+        self.core.connection.on_frame(channel, b"\x01" + msgpack.packb(envelopes), self.now)
 
     def lose(self, channel: str) -> None:
         """The connection ends."""

@@ -40,7 +40,7 @@ async def thin(client, to, handler, options=None):
 
 async def vanish(client, channels=("coordination", "data")):
     """End a client without a word, as SIGKILL does."""
-    client._core._reconnect = False
+    client._core.reconnects = False
     for channel in channels:
         client._sockets._close_socket(channel, None, 0)
 
