@@ -175,7 +175,7 @@ class Interests:
 
     Args:
         own: Returns the changes of this node's interests since its last call: True for a new interest, and False for a
-            removed one. Call `own_changed` after a change.
+            removed one. Call `invalidate` after a change.
 
     Attributes:
         balance: Returns the load balancer for a queue group's name and its members by node, or None for round robin.
@@ -246,7 +246,7 @@ class Interests:
         drains = me is not None and me.state is NodeState.DRAINING
         if remote != self._remote_interests or drains != self._own_drains:
             self._remote_interests, self._own_drains = dict(sorted(remote.items())), drains
-            self._invalidate()
+            self.invalidate()
 
     def set_silent(self, silent: Mapping[str, Silence]) -> None:
         """Replace the silent members, whose former interests stay in force."""
@@ -254,11 +254,14 @@ class Interests:
             former, self._silent = self._silent, dict(silent)
             for node, silence in former.items():
                 self._depart_if_ended(node, _interests_of_silent(silence))
-            self._invalidate()
+            self.invalidate()
 
-    def own_changed(self) -> None:
-        """Clear the cached routes, because this node's interests have changed."""
-        self._invalidate()
+    def invalidate(self) -> None:
+        """Clear the cached routes, because a member or its interests have changed."""
+        self.forget_routes()
+        self._groups.clear()
+        self.changes += 1
+        self.on_change()
 
     def route(self, subject: str) -> SubjectRoute:
         """Return the receivers of a valid subject. There may be none."""
@@ -338,12 +341,6 @@ class Interests:
         self.stored_routes.clear()
         self._shared_routes.clear()
 
-    def _invalidate(self) -> None:
-        self.forget_routes()
-        self._groups.clear()
-        self.changes += 1
-        self.on_change()
-
     def _depart_if_ended(self, node: str, last: _MemberInterests) -> None:
         """Remember the clients of a node's process if it has ended. Their subscriptions count as lost."""
         name = f"{node}/{last.generation}"
@@ -351,7 +348,7 @@ class Interests:
 
         def forget() -> None:
             del self._departed[name]
-            self._invalidate()
+            self.invalidate()
 
         # An interest without clients omits the key `members`.
         if has_ended and node not in self._silent and b"members" in last.encoded and name not in self._departed:

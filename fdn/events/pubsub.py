@@ -234,7 +234,7 @@ class Events:
             )
         subscription._subscriber = subscriber or subscription._subscriber
         if self._local.add(subscription):
-            self._interests.own_changed()
+            self._interests.invalidate()
         self.predecessor.on_handler()
         if queue:
             self.on_member_joined()
@@ -275,11 +275,11 @@ class Events:
 
         def forget() -> None:
             if self._local.discard_lost(lost):
-                self._interests.own_changed()
+                self._interests.invalidate()
                 self._schedule_announcement(None)
 
         self._after_member_wait(forget)
-        self._interests.own_changed()
+        self._interests.invalidate()
         announcement = self._schedule_announcement(self.settings.subscribe_timeout_s)
         if announcement not in self._held_receipts:
             self._held_receipts[announcement] = []
@@ -312,7 +312,7 @@ class Events:
     def set_blocked(self, member: Subscription[Any], *, is_blocked: bool) -> None:
         """Set whether the client of a group member is blocked, so that publishers prefer the other members."""
         if self._local.set_blocked(member, is_blocked=is_blocked) and not self._closed:
-            self._interests.own_changed()
+            self._interests.invalidate()
             self._schedule_announcement(None)
 
     def balance_groups(self, balance: Callable[[str, Mapping[str, int]], BalancingPolicy | None]) -> None:
@@ -458,7 +458,7 @@ class Events:
             permission_check_of: Returns the permission check for a node id, or None if that node may do everything.
         """
         self._interests.restrict = permission_check_of
-        self._interests.own_changed()
+        self._interests.invalidate()
 
     # -- for acknowledged delivery
 
@@ -560,7 +560,7 @@ class Events:
         for subscription in subscriptions:
             subscription.end()
             self._local.discard(subscription)
-        self._interests.own_changed()
+        self._interests.invalidate()
         cancel(*self._tasks, *self._timers)
         handled = (each.cancel() for each in _with_handlers(subscriptions))
         await asyncio.gather(*self._tasks, *handled, return_exceptions=True)
@@ -614,14 +614,14 @@ class Events:
         self.predecessor.on_unsubscribed(subscription.pattern)
         self.vacancies.on_left(subscription.pattern, subscription.queue)
         if self._local.discard(subscription) and not self._closed:
-            self._interests.own_changed()
+            self._interests.invalidate()
             self._schedule_announcement(None)
 
     async def _withdraw(self, subscription: Subscription[Any]) -> None:
         """Stop announcing a draining subscription, and wait for the events that are still on their way to it."""
         self.vacancies.on_left(subscription.pattern, subscription.queue)
         if self._local.withdraw(subscription) and not self._closed:
-            self._interests.own_changed()
+            self._interests.invalidate()
             await self._announced(None)
         if not self._closed:
             timeout_s = self._drain_timeout_s if subscription._has_long_drain else self.settings.subscribe_timeout_s

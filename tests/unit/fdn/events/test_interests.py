@@ -106,7 +106,7 @@ def test_local_interests_count_at_once_and_as_declared():
     table = interests({ME: ["old"], "n2": ["a q"]}, own)
     assert table.route("old").nodes == ()
     own += [Interest("a"), Interest("a", "q")]
-    table.own_changed()
+    table.invalidate()
     assert table.route("a").nodes == (ME,)
     assert groups(table, "a") == {"q": (ME, "n2")}
 
