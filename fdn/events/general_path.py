@@ -19,7 +19,6 @@ from fdn.events.interests import SubjectRoute
 from fdn.events.local_receivers import LocalReceivers
 from fdn.events.queue_groups import QueueGroup
 from fdn.events.remote_receivers import RemoteReceivers
-from fdn.events.savings import TrafficSavings
 from fdn.events.send_targets import SendTarget
 from fdn.runtime.data.send_options import Key, SendOptions
 from fdn.runtime.data.unsent import WaitingSenders
@@ -38,6 +37,37 @@ _MayFailOver = Callable[[str, str], bool]  # takes the name of a queue group, an
 
 class _NewestEvents(dict[tuple[object, str], int]):
     """For one queue group, the number of the newest event by client's session and receiving node."""
+
+
+class TrafficSavings:
+    """Counts the envelopes that a broadcast would have needed, and those that routing by interest did need.
+
+    The figures derive from the publisher's counters, so a plain `publish` pays nothing for them. In the methods,
+    `published` is the publisher's total of events, and `wanted` its total of direct envelopes.
+    """
+
+    def __init__(self) -> None:
+        self._others = self._published = self._broadcast = self._wanted = self._saved = 0
+
+    def on_members(self, others: int, published: int) -> None:
+        """Set the number of other living members. It applies to the events after the first `published`."""
+        self._broadcast += (published - self._published) * self._others
+        self._others, self._published = others, published
+
+    def on_spread(self) -> None:
+        """Note that a counted event has gone to every member along a tree."""
+        self._wanted += self._others
+
+    def on_other_event(self, envelopes: int) -> None:
+        """Count an event that the publisher's totals omit."""
+        self._broadcast += self._others
+        self._wanted += envelopes
+
+    def totals(self, published: int, wanted: int) -> tuple[int, int]:
+        """Return the envelopes that a broadcast would have needed, and those saved. Neither total ever decreases."""
+        self.on_members(self._others, published)
+        self._saved = max(self._saved, self._broadcast - self._wanted - wanted)
+        return self._broadcast, self._saved
 
 
 class GeneralPath:

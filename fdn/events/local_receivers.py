@@ -5,13 +5,13 @@ No flow lies between such a publisher and its subscription, so `LocalWaits` appl
 """
 
 import asyncio
+import collections
 import functools
 import math
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.events.crossed_events import CrossedEvents
 from fdn.events.flows import ClientSender, EventFlows
 from fdn.events.local_subscriptions import LocalSubscriptions
 from fdn.events.queue import OverflowPolicy, QueuedEvent
@@ -25,6 +25,7 @@ from fdn.messages.send_deadline import AtMostOnceDeadline, SoftDeadline, extende
 from fdn.messages.wait_graph import WaitGraph
 from fdn.runtime.data.data_plane import NoTicket
 from fdn.runtime.data.flow_accounts import NOTICE_INTERVAL_S
+from fdn.runtime.data.send_options import event_id_of
 from fdn.runtime.data.unsent import WaitingSenders
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
@@ -33,7 +34,7 @@ from fdn.values.progress import EXHAUSTED, NORMAL, RECHECKS, Hop, Path, Report, 
 if TYPE_CHECKING:
     from fdn.events.key_handover import KeyHandover
 
-__all__ = ("LocalReceivers", "LocalWaits", "name_of")
+__all__ = ("CrossedEvents", "LocalReceivers", "LocalWaits", "name_of")
 
 _NO_TICKET: Final = NoTicket()
 _EVENT: Final = int(Kind.EVENT)  # looking up an enum member costs as much as making an envelope
@@ -117,6 +118,30 @@ class LocalWaits:
                 recheck_s = RECHECKS.after(recheck_s)
         finally:
             del subscription._senders[woken]
+
+
+class CrossedEvents:
+    """Drops the second copy of an at-most-once event that has reached this cluster over two links.
+
+    Such an event has an *event id*, which it gets where its route forks. Each receiving node remembers the newest
+    `ids_max` ids, because the copies may enter through different gateways. At-least-once events use the window of
+    acknowledged delivery.
+    """
+
+    def __init__(self, ids_max: int) -> None:
+        self._ids_max = ids_max
+        self._seen: collections.OrderedDict[tuple[str, str, str], None] = collections.OrderedDict()
+
+    def unseen(self, event: Envelope, targets: Sequence[Subscription[Any]]) -> Sequence[Subscription[Any]]:
+        """Return the subscriptions for which an event is no second copy, and remember it."""
+        if not (id := event_id_of(event.meta)) or MetaKey.CLUSTERS not in (event.meta or ()):
+            return targets
+        targets = [it for it in targets if (id, event.to, it.queue) not in self._seen]
+        for subscription in targets:
+            self._seen[id, event.to, subscription.queue] = None
+        while len(self._seen) > self._ids_max:
+            self._seen.popitem(last=False)
+        return targets
 
 
 class LocalReceivers:

@@ -19,12 +19,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest, Error
 from fdn.events.broadcast_trees import EventTrees
-from fdn.events.crossed_events import CrossedEvents
 from fdn.events.event_runs import RUN_EVENTS_MIN, SharedRun
 from fdn.events.flows import ClientSender, EventFlows
 from fdn.events.general_path import GeneralPath
 from fdn.events.interests import Interests, SubjectRoute
-from fdn.events.local_receivers import LocalReceivers
+from fdn.events.local_receivers import CrossedEvents, LocalReceivers
 from fdn.events.local_subscriptions import LocalQueueGroup, LocalSubscriptions, SubjectSubscriptions
 from fdn.events.queue_groups import QueueGroup
 from fdn.events.remote_receivers import RemoteReceivers
