@@ -171,7 +171,7 @@ async def submit(  # type: ignore[misc]  # mypy matches no implementation with a
             stored tasks of that name. `after` is a delay. `at` is the earliest start: a `datetime`, seconds since 1970,
             or text such as `"04:30"`. A higher `priority`, from -1000 to 1000, starts first. `kwargs` holds keyword
             arguments whose names are those of options. `unique`, `debounce` and `expires` are the options of
-            `tasks.submit` if `task` is a function that cannot take them as arguments.
+            `tasks.submit` if `task` is a function without such a parameter.
 
     Raises:
         BadRequest: The arguments do not fit the function, or exceed `tasks.value_bytes_max`. An option is ambiguous,

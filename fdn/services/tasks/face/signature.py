@@ -92,10 +92,6 @@ class TaskSignature:
         """Whether a parameter has the type `fdn.Flow`."""
         return _flow_class() in self.supplied.values()
 
-    def takes(self, keyword: str) -> bool:
-        """Return whether a submitter may pass an argument under this keyword."""
-        return any(it.name == keyword or it.kind is it.VAR_KEYWORD for it in self.stored.parameters.values())
-
     def shape(self) -> bytes:
         """Return the MessagePack of the parameters' `ValueShape`."""
         single = (it for it in self.stored.parameters.values() if it.kind not in (it.VAR_POSITIONAL, it.VAR_KEYWORD))

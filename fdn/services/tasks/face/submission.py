@@ -71,7 +71,7 @@ def read_call(
         chosen |= {
             key: options.pop(key)
             for key in _CONDITIONAL_OPTIONS & options.keys()
-            if not definition.signature.takes(key)
+            if key not in definition.signature.stored.parameters
         }
     has_kwargs = "kwargs" in options
     kwargs = {**options.pop("kwargs", {}), **options}

@@ -356,3 +356,14 @@ async def test_a_merged_id_is_known_while_its_task_is_stored(face):
             with pytest.raises(fdn.Conflict):
                 await tasks.submit(report, (month,), unique="key", priority=priority, id="merged")
         assert len(await tasks.list()) == 1
+
+
+@pytest.mark.parametrize("option", ["unique", "debounce", "expires"])
+@virtual
+async def test_an_option_that_may_be_a_keyword_of_the_function_is_refused(option):
+    async with Cluster(1, app=app) as cluster:
+        node = cluster[0]
+        with pytest.raises(fdn.BadRequest, match=f"{option}= may be an option of submit"):
+            await node.submit(loose, **{option: 60})
+        assert await (await node.submit(loose, kwargs={option: 60})).result() == {option: 60}
+        assert await (await node.submit(loose, kwargs={}, **{option: 60})).result(100) == {}
