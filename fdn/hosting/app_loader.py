@@ -84,8 +84,9 @@ def source_folders(names: Sequence[str]) -> list[Path]:
             spec = importlib.util.find_spec(top)
         except ValueError:  # an imported module without `__spec__`
             spec = None
-        if project and spec is not None and spec.origin is None:  # a folder without `__init__.py`
-            folders += [Path(it).resolve().parent for it in spec.submodule_search_locations or ()]
+        if spec is not None and spec.origin is None:  # a folder without `__init__.py`
+            portions = [Path(it).resolve() for it in spec.submodule_search_locations or ()]
+            folders += [it.parent if project else it for it in portions]
             continue
         if spec is None or not spec.has_location or spec.origin is None:
             near = _closest_module(top)

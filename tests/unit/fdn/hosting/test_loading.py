@@ -135,6 +135,8 @@ def test_where_the_source_is(tmp_path: Path):
     assert source_folders(["calc_of_this_test:app"]) == [tmp_path]
     assert source_folders(["shop_of_this_test.app:app", "calc_of_this_test:app"]) == [tmp_path]
     assert source_folders(["broken_of_these_tests:app"]) == [tmp_path], "nothing is run to find out"
+    (tmp_path / "folder_of_this_test").mkdir()
+    assert source_folders(["folder_of_this_test.app:app"]) == [tmp_path / "folder_of_this_test"]
 
 
 @pytest.mark.parametrize(
