@@ -82,7 +82,7 @@ def show(invocation: Invocation, /, actor: tuple[str, ...]) -> None:
     with connected(invocation) as client:
         info = send_request(client, request)
     shown = ("state", "undeclared") if info.undeclared else ("state",)
-    invocation.emit(_row(info), *_COLUMNS, *(Column(it, show=_as_json) for it in shown))
+    invocation.emit(jsonable(_row(info)), *_COLUMNS, *(Column(it, show=_as_json) for it in shown))
 
 
 @examples("fdn actor move cart/user-7 --to n2", "fdn actor move cart/user-7")
@@ -139,4 +139,4 @@ def _row(info: msgspec.Struct, without: str = "") -> dict[str, Any]:
 
 
 def _as_json(value: Any) -> str:
-    return json.dumps(jsonable(value), ensure_ascii=False, default=str)
+    return json.dumps(value, ensure_ascii=False, default=str)

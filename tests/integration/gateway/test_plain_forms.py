@@ -99,6 +99,9 @@ class Shelf:
         self.state = VALUE
         return outcome(which)
 
+    async def place(self) -> None:
+        self.state = {"grid": {(1, 2): "rook"}}
+
     async def when(self, at: dt.datetime) -> str:
         return at.isoformat()
 
@@ -230,6 +233,9 @@ def test_the_commands_for_calls_tasks_and_actors(gateway, typed):
     assert (info["args"], info["result"]) == (["value", SHOWN], SHOWN)
     node.actor(Shelf, "a").get("value")
     assert typed("actor show shelf/a --json")["state"] == SHOWN
+    node.actor(Shelf, "b").place()
+    assert typed("actor show shelf/b --json")["state"] == {"grid": {"[1, 2]": "rook"}}
+    assert '{"grid": {"[1, 2]": "rook"}}' in typed("actor show shelf/b")
     secret = node.submit(make, "secret", outcome("secret"))
     secret.result(PATIENCE_S)
     assert "hunter2" not in typed(f"task show {secret.id}")
