@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from fdn.values.imported_modules import imported
 
-__all__ = ("PROTOBUF", "TENSOR", "Codec", "Forms", "add", "codec_named", "codec_of", "known_forms")
+__all__ = ("PROTOBUF", "TENSOR", "Codec", "Forms", "add", "codec_named", "codec_of", "known_forms", "registered")
 
 TENSOR: Final = "torch.Tensor"
 PROTOBUF: Final = "protobuf:"  # followed by the full name of a message
@@ -64,6 +64,11 @@ _by_name: Final[dict[str, Codec]] = {}
 def add(codec: Codec) -> None:
     """Encode the codec's class with it, and decode its name with it."""
     _by_class[codec.cls] = _by_name[codec.name] = codec
+
+
+def registered() -> list[Codec]:
+    """Return the program's codecs. Of a class with several names, the one that encodes it comes last."""
+    return sorted(_by_name.values(), key=lambda it: _by_class[it.cls] is it)
 
 
 def codec_of(cls: Any) -> Codec | None:

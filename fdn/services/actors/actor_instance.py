@@ -32,6 +32,7 @@ from fdn.services.actors.messages import ActorAlarm, TaskKey, pack_value
 from fdn.services.actors.object_work import ObjectWork, watch_work
 from fdn.services.actors.state_codec import LoadedState
 from fdn.services.actors.state_parts import Content, own_copy
+from fdn.values import codecs
 from fdn.values.process_hooks import ProcessHooks
 
 __all__ = ("ActorInstance", "IsolatedInstance", "TurnInput")
@@ -137,6 +138,16 @@ class ActorInstance:
             if self._work is not None:
                 self._work.pause()
         return effects
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Bring the node's codecs to an isolated actor's process, which never runs the script that registers them."""
+        from fdn.workers.pickling import dumps
+
+        pickles = []
+        for codec in codecs.registered():
+            with contextlib.suppress(Exception):  # the actor may not need it, or its module registers it
+                pickles.append([*map(bytes, dumps(codec))])
+        return _in_worker, (pickles,), vars(self)
 
     def end(self) -> None:
         """End the object and its work."""
@@ -271,6 +282,19 @@ class ActorInstance:
         if default is declared or inspect.ismemberdescriptor(default):
             return declared.has_constructor or declared.codec.has_computed_default
         return declared.has_constructor or hasattr(default, "__get__")
+
+
+def _in_worker(pickles: list[list[bytes]]) -> ActorInstance:
+    """Register the pickled codecs that this process lacks, and return an empty instance."""
+    from fdn.messages.codec_registration import register_codec
+    from fdn.workers.pickling import loads
+
+    for each in pickles:
+        with contextlib.suppress(Exception):  # a value that needs the codec is refused by its name
+            name, cls, encode, decode = loads(each)
+            if codecs.codec_named(name) is None:
+                register_codec(cls, name, encode=encode, decode=decode)
+    return object.__new__(ActorInstance)
 
 
 class IsolatedInstance:

@@ -5,6 +5,7 @@ import collections
 import datetime
 import enum
 import os
+import threading
 import unittest.mock
 import uuid
 from pathlib import Path
@@ -385,6 +386,35 @@ async def test_placement_follows_tags_weights_and_groups_and_a_new_node_gets_its
         for key in "abcdef":
             assert await node.actor("picky", key).where() == "n2"
             assert await node.actor("left", key).where() == await node.actor("right", f"{key}/1").where()
+
+
+@virtual
+async def test_an_isolated_actor_has_the_codecs_of_its_node(monkeypatch: pytest.MonkeyPatch):
+    for table in ("_by_class", "_by_name"):
+        monkeypatch.setattr(f"fdn.values.codecs.{table}", {})
+
+    class Money:
+        def __init__(self, cents: int = 0) -> None:
+            self.cents = cents
+
+    class Unused: ...
+
+    lock = threading.Lock()  # no pickle holds it
+    fdn.register_codec(Unused, "isolated.Unused", encode=lambda _: lock.locked(), decode=lambda _: Unused())
+    fdn.register_codec(Money, "isolated.Money", encode=lambda it: it.cents, decode=Money)
+    isolated = fdn.App("isolated")
+
+    @isolated.actor("purse", isolated=True)
+    class Purse:
+        state: Money
+
+        def add(self, amount: Money, tip) -> Money:
+            self.state = Money(self.state.cents + amount.cents + tip.cents)
+            return self.state
+
+    async with Cluster(1, app=isolated, calls=CallSettings(timeout_s=60)) as cluster:
+        purse = cluster[0].actor(Purse, "a")
+        assert [(await purse.add(Money(2), Money(1))).cents for _ in range(2)] == [3, 6]
 
 
 @virtual
