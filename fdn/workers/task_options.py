@@ -42,7 +42,7 @@ def refuse_limits(name: str, options: Collection[str]) -> None:
     if limits := ", ".join(f"{it}=" for it in options if it in _LIMITS):
         raise BadRequest(
             f"task {name} has {limits}, which a map or an executor cannot enforce",
-            hint=f"store its calls as tasks, with node.submit_many({name!r}, ...)",
+            hint=f"store its calls as tasks, with node.tasks.submit_many({name!r}, ...)",
         )
 
 
