@@ -15,7 +15,6 @@ from fdn.errors import BadRequest, ConfigError
 from fdn.scopes.context import get_scope, loop_time
 from fdn.services.actors.messages import ActorAlarm
 from fdn.values.durations import Duration, refuse_months, to_seconds
-from fdn.values.entropy import random_bytes
 
 if TYPE_CHECKING:
     from fdn.services.actors.actor_instance import TurnInput
@@ -113,7 +112,7 @@ class RunningCall:
         return self.inner
 
     def add_task(self, name: str, new: Any) -> bool:
-        """Add the `NewTask` of a `delay` to the call's commit. Return False if the call has ended."""
+        """Add a `NewTask` to the call's commit. Return False if the call has ended."""
         from fdn.services.tasks.actor_tasks import outbox_entry  # imported late: few actors submit tasks
 
         if not self.is_open:
@@ -260,31 +259,14 @@ class ActorContext:
             BadRequest: An option is invalid or also a parameter of the task, or the arguments do not fit
                 or exceed 256 KiB.
         """
-        from fdn.services.tasks.actor_tasks import (  # imported late: few actors submit tasks
-            refuse_ambiguous,
-            task_entry,
-        )
+        from fdn.services.tasks.face.submission import read_call  # imported late: few actors submit tasks
 
-        effects, named = self._current_call("submit").effects, {**(kwargs or {}), **keywords}
-        options = {"id": id or None, "after": after, "at": at, "priority": priority}
+        call = self._current_call("submit")
+        options = {"id": id or None, "after": after, "at": at, "priority": priority, "kwargs": kwargs}
         given = {key: it for key, it in options.items() if it is not None}
-        refuse_ambiguous(task, args, named, given, has_kwargs=kwargs is not None)
-        id = id or random_bytes(12).hex()
-        entry = task_entry(
-            task,
-            args,
-            named,
-            id=id,
-            may_note=effects.may_note,
-            after=after,
-            at=at,
-            priority=priority,
-            now=effects.time(),
-            is_constrained=effects.is_constrained,
-            loose=given if kwargs is None else None,
-        )
-        effects.outbox.append((entry.partition, entry.tenant, entry.request))
-        return id
+        name, new = read_call(task, args, keywords | given, call.effects.time, call.effects.is_constrained)
+        call.add_task(name, new)
+        return new.id
 
     def delete(self) -> None:
         """Delete the actor's state and alarms when the call ends. The next call finds a fresh actor.

@@ -4,58 +4,30 @@ An actor submits a task as an entry in its partition's outbox. The entry commits
 delivered at least once to the leader of the task's name.
 """
 
-import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Awaitable, Callable
+from typing import Final
 
 import msgspec
 
 from fdn.errors import BadRequest, Error
 from fdn.services.partitions.tenant import OutboxEntry, partition_of
-from fdn.services.tasks.face.definition import definition_of
-from fdn.services.tasks.face.submission import StartTime, loose_options, new_task, new_task_id, refuse_ambiguous
+from fdn.services.tasks.face.submission import new_task_id
 from fdn.services.tasks.messages import TENANT, AddTasks, FindTask
 from fdn.services.tasks.requests import NewTask, TaskInfo
 from fdn.services.tasks.value_encoding import choose_form
-from fdn.values.durations import Duration
 from fdn.values.units import format_size
 
-__all__ = ("may_run_again", "outbox_entry", "refuse_ambiguous", "task_entry")
+__all__ = ("may_run_again", "outbox_entry")
 
 _ARGUMENT_BYTES_MAX: Final = 256 * 1024
 
 
-def task_entry(
-    task: Callable[..., Any] | str,
-    args: Sequence[Any],
-    kwargs: Mapping[str, Any],
-    *,
-    id: str,
-    may_note: bool,
-    after: Duration | None = None,
-    at: StartTime | None = None,
-    priority: int | None = None,
-    now: float | None = None,
-    is_constrained: bool = True,
-    loose: Mapping[str, object] | None = None,
-) -> OutboxEntry:
+def outbox_entry(name: str, new: NewTask, *, may_note: bool, is_constrained: bool) -> OutboxEntry:
     """Return the outbox entry that submits a task. No limit refuses it, and a duplicate changes nothing.
 
-    `loose` has the options that the caller has passed among the function's keywords.
-
     Raises:
-        BadRequest: An option is invalid, or the arguments do not fit or exceed 256 KiB.
+        BadRequest: The arguments exceed 256 KiB.
     """
-    name, definition = definition_of(task)
-    wall = time.time if now is None else lambda: now
-    new = new_task(name, definition, args, kwargs, wall, is_constrained, id=id, after=after, at=at, priority=priority)
-    if definition is None and loose:
-        new.loose_options = loose_options(loose)
-    return outbox_entry(name, new, may_note=may_note, is_constrained=is_constrained)
-
-
-def outbox_entry(name: str, new: NewTask, *, may_note: bool, is_constrained: bool) -> OutboxEntry:
-    """Do `task_entry` for a task that is checked and encoded."""
     if len(choose_form(new, may_note).packed) > _ARGUMENT_BYTES_MAX:
         raise BadRequest(
             f"the arguments of task {name} have {format_size(len(new.packed))}",

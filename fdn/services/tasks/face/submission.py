@@ -28,16 +28,7 @@ from fdn.values.entropy import random_bytes, wall_ms
 from fdn.values.type_notes import compared_form, without_notes
 from fdn.values.unset_marks import without_marks
 
-__all__ = (
-    "StartTime",
-    "loose_options",
-    "new_task",
-    "new_task_id",
-    "read_call",
-    "refuse_ambiguous",
-    "valid_arguments",
-    "valid_task_id",
-)
+__all__ = ("StartTime", "new_task", "new_task_id", "read_call", "valid_arguments", "valid_task_id")
 
 StartTime: TypeAlias = datetime.datetime | datetime.date | float | str
 _OPTIONS: Final = ("id", "after", "at", "priority")
@@ -57,10 +48,12 @@ def read_call(
     args: Sequence[Any],
     options: dict[str, Any],
     wall: Callable[[], float],
+    checks: bool = True,
 ) -> tuple[str, EncodedTask]:
     """Return the task's name and the submission for the arguments of `submit`.
 
     `options` mixes the options of `submit` with the function's keyword arguments. The former are removed from it.
+    `checks` is that of `new_task`.
 
     Raises:
         BadRequest: An option is invalid or ambiguous, or the arguments do not fit the function.
@@ -75,33 +68,23 @@ def read_call(
         }
     has_kwargs = "kwargs" in options
     kwargs = {**options.pop("kwargs", {}), **options}
-    if chosen:
-        refuse_ambiguous(task, args, kwargs, chosen, has_kwargs=has_kwargs)
-    new = new_task(name, definition, args, kwargs, wall, **chosen)
+    if chosen and definition is not None:
+        _refuse_ambiguous(definition, args, kwargs, chosen, has_kwargs)
+    new = new_task(name, definition, args, kwargs, wall, checks, **chosen)
     if definition is None and not has_kwargs:
-        new.loose_options = loose_options(chosen)
+        new.loose_options = tuple[Any, ...](chosen)  # only the leader knows whether the function takes them
     return name, new
 
 
-def loose_options(options: Mapping[str, object]) -> tuple[Any, ...]:
-    """Return the value for `NewTask.loose_options`. Only the leader knows whether the function takes them."""
-    return tuple(key for key in _OPTIONS if key in options)
-
-
-def refuse_ambiguous(
-    task: Callable[..., Any] | str,
-    args: Sequence[Any],
-    kwargs: Mapping[str, Any],
-    options: Collection[str],
-    *,
-    has_kwargs: bool,
+def _refuse_ambiguous(
+    definition: TaskDefinition, args: Sequence[Any], kwargs: Collection[str], options: Collection[str], has_kwargs: bool
 ) -> None:
     """Raise `BadRequest` if one of the given options may be meant for the task's function.
 
     `has_kwargs` means that the caller has passed `kwargs=`, and so has set the function's keywords apart.
     """
-    name, definition = definition_of(task)
-    for position, it in enumerate(definition.signature.stored.parameters.values() if definition and options else ()):
+    name = definition.name
+    for position, it in enumerate(definition.signature.stored.parameters.values()):
         if it.kind is it.VAR_KEYWORD and not has_kwargs:
             raise BadRequest(
                 f"{next(iter(options))}= may be an option of submit, or a keyword for **{it.name} of task {name}",

@@ -367,3 +367,24 @@ async def test_an_option_that_may_be_a_keyword_of_the_function_is_refused(option
             await node.submit(loose, **{option: 60})
         assert await (await node.submit(loose, kwargs={option: 60})).result() == {option: 60}
         assert await (await node.submit(loose, kwargs={}, **{option: 60})).result(100) == {}
+
+
+@virtual
+async def test_an_actor_submits_with_the_options_of_a_node():
+    jobs = fdn.App("jobs")
+
+    @jobs.actor("clerk")
+    class Clerk:
+        state: int
+
+        def order(self, me: fdn.ActorContext, apart: bool) -> str:
+            return me.submit(loose, kwargs={} if apart else None, unique=True, after=5)
+
+    async with Cluster(1, app=app) as cluster:
+        clerk = (await cluster.start("office", jobs)).actor(Clerk, "a")
+        with pytest.raises(fdn.BadRequest, match="may be an option of submit"):
+            await clerk.order(False)
+        ids = [await clerk.order(True), await clerk.order(True)]
+        await cluster.advance(1)
+        assert [await cluster[0].tasks.run(loose, it).result() for it in ids] == [{}, {}]
+        assert (await cluster[0].tasks.counts(loose))[0].succeeded == 1

@@ -13,7 +13,8 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.services.tasks.actor_tasks import task_entry
+from fdn.services.tasks.actor_tasks import outbox_entry
+from fdn.services.tasks.face.submission import read_call
 from fdn.services.tasks.messages import ReportRuns
 from fdn.services.tasks.part import TasksPart
 from fdn.testing import Cluster, until, virtual
@@ -340,7 +341,8 @@ async def test_an_outbox_entry_submits_once_also_above_the_limit_of_unfinished_t
     async with Cluster(1, parts={"tasks": {"unfinished_max": 1}}) as cluster:
         node = cluster[0]
         await node.submit(measure, b"")
-        entry = task_entry(measure, [bytes(100_000)], {}, id="once", may_note=True)
+        name, new = read_call(measure, [bytes(100_000)], {"id": "once"}, float)
+        entry = outbox_entry(name, new, may_note=True, is_constrained=True)
         for _ in range(2):
             await node._parts.get("partitions").request_tenant(entry.partition, entry.tenant, entry.request)
         await cluster.start("worker", app, data_dir="")
