@@ -61,8 +61,7 @@ class SingletonGroup:
 
     def resign_when_idle(self) -> None:
         """Start no further run, and resign after the last one. That run may outlast the drain's timeout."""
-        runs = [timer.task for timer in self._timers if timer.stop() and timer.task is not None]
-        if runs:
+        if runs := [task for timer in self._timers if (task := timer.stop())]:
             runs[0].add_done_callback(lambda _: self.resign_when_idle())
         else:
             self.leader.resign()

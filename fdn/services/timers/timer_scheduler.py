@@ -28,7 +28,7 @@ from collections.abc import Callable, Container, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.handlers.injection import injectable_parameters
-from fdn.messages.message_metrics import Meter, WorkMeters
+from fdn.messages.message_metrics import WorkMeters
 from fdn.runtime.clocks.schedule import Schedule
 from fdn.runtime.parts.trends import counted, rough_duration
 from fdn.runtime.stats import TimersStats
@@ -99,22 +99,18 @@ class Timers:
         jitter_s: float = 0.0,
         at_once: bool = False,
         may_run: Callable[[], bool] = lambda: True,
-        # With `progress`, it returns whether this node holds the lease, and so also guards the write after a run.
         may_wait: Callable[[], bool] = lambda: False,
-        # Without it, a successor does not catch up on a missed run.
         progress: "TimerProgress | None" = None,
     ) -> "_Timer":
         """Add a timer that runs `handler` by `schedule`, once `start` is called.
 
         Args:
-            name: The timer's name.
-            handler: The function to run.
-            schedule: When runs are due.
             jitter_s: The longest random delay of a run.
             at_once: Whether the first run is due at the start.
             may_run: Returns whether this node may run the timer now. If not, a due run is dropped.
             may_wait: Returns whether a run that `may_run` refuses should wait instead of being dropped.
-            progress: Stores each finished run of a singleton timer.
+                With `progress`, that means that this node holds the lease, and so it also guards the write after a run.
+            progress: Stores each finished run of a singleton timer, so that a successor catches up on a missed one.
 
         Raises:
             ConfigError: The handler has a parameter that the node cannot supply.
@@ -122,7 +118,6 @@ class Timers:
         wanted = injectable_parameters(f"timer {name}", handler, {*self._injected, Context})
         given = {parameter: self._injected[kind] for parameter, kind in wanted.items() if kind is not Context}
         contexts = [parameter for parameter, kind in wanted.items() if kind is Context]
-        clock = self._wall if schedule.by_wall_clock else self._loop.time
 
         def call() -> Any:
             trace, span = new_trace(), new_span()
@@ -138,9 +133,7 @@ class Timers:
             )
             return handler(**given, **dict.fromkeys(contexts, context))
 
-        meter = self._meters.get("timer.in", name, self._loop.time)
-        timer = _Timer(name, call, schedule, jitter_s, at_once, may_run, self._loop, clock, self._rng, meter)
-        timer.may_wait, timer.progress, timer.wall = may_wait, progress, self._wall
+        timer = _Timer(self, name, call, schedule, jitter_s, at_once, may_run, may_wait, progress)
         self._timers.append(timer)
         return timer
 
@@ -151,15 +144,13 @@ class Timers:
 
     async def drain(self, exempt: Container[object] = ()) -> None:
         """Start no further run, and wait for the running ones, except `exempt` tasks. The caller must set a timeout."""
-        tasks = [timer.task for timer in self._timers if timer.stop() and timer.task is not None]
-        if tasks := [task for task in tasks if task not in exempt]:
+        if tasks := [task for timer in self._timers if (task := timer.stop()) and task not in exempt]:
             await asyncio.wait(tasks)
 
     async def close(self) -> None:
         """Start no further run, and cancel the running ones."""
-        tasks = [timer.task for timer in self._timers if timer.stop() and timer.task is not None]
-        cancel(*tasks)
-        if tasks:
+        if tasks := [task for timer in self._timers if (task := timer.stop())]:
+            cancel(*tasks)
             await asyncio.wait(tasks)
 
     def problems(self) -> Iterator[Problem]:
@@ -188,38 +179,33 @@ class Timers:
 
 
 class _Timer:
-    """One timer. `task` is the run in progress, and None between runs.
-
-    `Timers.add` sets `may_wait`, `progress` and `wall` after the construction.
-    """
-
-    may_wait: Callable[[], bool]
-    progress: "TimerProgress | None"
-    wall: Callable[[], float]
+    """One timer, with the arguments of `Timers.add`. `task` is the run in progress, and None between runs."""
 
     def __init__(
         self,
+        owner: Timers,
         name: str,
         call: Callable[[], Any],
         schedule: Schedule,
         jitter_s: float,
         at_once: bool,
         may_run: Callable[[], bool],
-        loop: asyncio.AbstractEventLoop,
-        clock: Callable[[], float],
-        rng: random.Random,
-        meter: Meter,
+        may_wait: Callable[[], bool],
+        progress: "TimerProgress | None",
     ) -> None:
-        self._meter = meter
+        self._meter = owner._meters.get("timer.in", name, owner._loop.time)
         self._name = name
         self._call = call
         self._schedule = schedule
         self._jitter_s = jitter_s
         self._at_once = at_once
         self._may_run = may_run
-        self._loop = loop
-        self._clock = clock
-        self._rng = rng
+        self._may_wait = may_wait
+        self.progress = progress
+        self._loop = owner._loop
+        self._wall = owner._wall
+        self._clock = self._wall if schedule.by_wall_clock else self._loop.time
+        self._rng = owner._rng
         self._handle: asyncio.TimerHandle | None = None
         self._stopped = False
         # `_due` is the next run's due time, and `_begins_at` adds the jitter.
@@ -247,13 +233,13 @@ class _Timer:
         assert self.progress is not None
         if self.task is not None:  # a run from this node's previous term is still ending
             await asyncio.wait([self.task])
-        next_run = await self.progress.read(hold, self.wall())
+        next_run = await self.progress.read(hold, self._wall())
         if self._stopped:
             return
         if next_run is None:
             await self.progress.write(self._to_wall_time(self._due))
             return
-        due = next_run.due if self._schedule.by_wall_clock else next_run.due - self.wall() + self._clock()
+        due = next_run.due if self._schedule.by_wall_clock else next_run.due - self._wall() + self._clock()
         when = datetime.datetime.fromtimestamp(next_run.due, datetime.UTC).isoformat(timespec="seconds")
         now, self._catch_up = self._clock(), None
         if due > now:
@@ -269,20 +255,16 @@ class _Timer:
             self.n_skipped += missed
             _log.warning("timer %s makes up the run due at %s, and skips %d later runs", self._name, when, missed)
             due, self._catch_up = now, (next_run.due, next_run.tries + 1)
-        if not self.stop_waiting():
+        if not self._stopped:
+            cancel(self._handle)
             self._plan(due)
 
-    def stop_waiting(self) -> bool:
-        """Cancel the scheduled run, and return whether the timer has stopped."""
+    def stop(self) -> "asyncio.Task[None] | None":
+        """Start no further run, and return the one in progress."""
+        self._stopped = True
         cancel(self._handle)
         self._handle = None
-        return self._stopped
-
-    def stop(self) -> bool:
-        """Start no further run, and return whether one is in progress."""
-        self._stopped = True
-        self.stop_waiting()
-        return self.task is not None
+        return self.task
 
     def missed(self) -> int:
         """Return the number of runs that the run in progress has displaced so far."""
@@ -336,7 +318,7 @@ class _Timer:
 
     def _to_wall_time(self, at: float) -> float:
         """Convert a time on the timer's clock to wall time."""
-        return at if self._schedule.by_wall_clock else at - self._clock() + self.wall()
+        return at if self._schedule.by_wall_clock else at - self._clock() + self._wall()
 
     def _plan(self, due: float) -> None:
         self._due = due
@@ -380,7 +362,7 @@ class _Timer:
             return
         self._last_due = self._due
         if not self._may_run():
-            if self.may_wait():
+            if self._may_wait():
                 self._handle = self._loop.call_later(_LEASE_RECHECK_S, self._on_wake)
             else:
                 self._catch_up = None
@@ -421,7 +403,7 @@ class _Timer:
             log_failure(_log, error, "timer %s failed", self._name, timer=self._name)
         finally:
             self._meter.running.pop(id(self), None)
-        if self.progress is not None and self.may_wait():  # without the lease, a successor repeats the run
+        if self.progress is not None and self._may_wait():  # without the lease, a successor repeats the run
             await self.progress.write(self._to_wall_time(self._schedule.after(self._due, self._clock())[0]))
 
     def _on_run_ended(self, task: "asyncio.Task[None]") -> None:
