@@ -211,11 +211,7 @@ class _TextFormatter(logging.Formatter):
 
 def _check_main_thread_without_loop() -> None:
     """Raise `fdn.Error` unless this is the main thread, and no event loop is running on it."""
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        pass
-    else:
+    if asyncio._get_running_loop() is not None:
         raise Error(
             "App.run() starts its own event loop, but one is already running",
             hint="use `async with fdn.Node(app)` on it",

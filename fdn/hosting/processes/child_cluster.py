@@ -27,10 +27,11 @@ __all__ = (
     "ClusterPlan",
     "LocalCluster",
     "LocalNode",
+    "RestartedProcess",
     "describe_end",
     "read_start_report",
-    "send_signal",
     "start_error",
+    "stop_all",
 )
 
 HOST: Final = "127.0.0.1"
@@ -79,26 +80,71 @@ class ClusterPlan:
         return f"n{number + 1}"
 
 
-class LocalNode:
-    """One node of a `LocalCluster`, across restarts of its process.
+class RestartedProcess:
+    """A node's process, across its restarts.
 
     Attributes:
-        name: The node's name.
+        ready: The start report that the node printed when it was ready; empty before.
+    """
+
+    def __init__(self) -> None:
+        self.process: ChildProcess | None = None
+        self.ready: Mapping[str, Any] = {}
+
+    @property
+    def runs(self) -> bool:
+        return self.process is not None and self.process.returncode is None
+
+    async def ended(self) -> int:
+        """Wait for the process to exit. Return its exit status, or the negated signal number."""
+        return 0 if self.process is None else await self.process.wait()
+
+    def send(self, number: signal.Signals) -> None:
+        """Signal the process, unless it has not started or has ended."""
+        if self.process is not None and self.runs:
+            with contextlib.suppress(ProcessLookupError):  # it has exited, and the loop has not noticed yet
+                # `Process.send_signal` may reap the child, and asyncio then reports 255.
+                os.kill(self.process.pid, number)
+
+
+async def stop_all(nodes: Sequence[RestartedProcess], at_once: asyncio.Event, timeout_s: float) -> bool:
+    """Stop nodes with SIGTERM, which drains them, and return whether all have exited without SIGKILL.
+
+    SIGKILL follows when `at_once` is set, or after `timeout_s`.
+    """
+    for node in nodes:
+        node.send(signal.SIGTERM)
+        node.send(signal.SIGCONT)  # a stopped process would never handle the SIGTERM
+    ends: asyncio.Future[Any] = asyncio.gather(*(node.ended() for node in nodes))
+    aborted = start_task(at_once.wait())
+    try:
+        await asyncio.wait({ends, aborted}, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        aborted.cancel()
+        still_running = [node for node in nodes if node.runs]
+        for node in still_running:
+            node.send(signal.SIGKILL)
+        await ends
+    return not still_running
+
+
+class LocalNode(RestartedProcess):
+    """One node of a `LocalCluster`.
+
+    Attributes:
         folder: The node's data directory.
         log: The file with the output of all the node's processes in this run.
-        ready: The start report that the node printed when it was ready; empty before.
         starts: The number of processes started for the node.
         pump: The task that copies the process's standard output to `log`.
     """
 
     def __init__(self, name: str, folder: Path, log: Path, bind: str) -> None:
+        super().__init__()
         self.name = name
         self.folder = folder
         self.log = log
         self.bind = bind
-        self.ready: Mapping[str, Any] = {}
         self.starts = 0
-        self.process: ChildProcess | None = None
         self.pump: asyncio.Task[None] | None = None
 
     @property
@@ -114,14 +160,6 @@ class LocalNode:
     def endpoint(self) -> str:
         """The node's base address."""
         return str(self.ready.get("endpoint", ""))
-
-    @property
-    def runs(self) -> bool:
-        return self.process is not None and self.process.returncode is None
-
-    async def ended(self) -> int:
-        """Wait for the process to exit. Return its exit status, or the negated signal number."""
-        return 0 if self.process is None else await self.process.wait()
 
     def describe(self) -> dict[str, Any]:
         """Return the node's name, pid, id, addresses and paths, for machine-readable output."""
@@ -176,31 +214,14 @@ class LocalCluster:
 
     def kill(self, node: LocalNode) -> None:
         """Send SIGKILL, so that the node neither drains nor leaves."""
-        send_signal(node.process, signal.SIGKILL)
+        node.send(signal.SIGKILL)
 
     async def close(self, at_once: asyncio.Event) -> bool:
-        """Stop all nodes with SIGTERM, which drains them.
-
-        SIGKILL follows when `at_once` is set, or after `_STOP_TIMEOUT_S`.
-
-        Returns:
-            Whether all nodes exited without SIGKILL.
-        """
-        for node in self.nodes:
-            send_signal(node.process, signal.SIGTERM)
-            send_signal(node.process, signal.SIGCONT)  # a stopped process would never handle the SIGTERM
-        ends: asyncio.Future[Any] = asyncio.gather(*(node.ended() for node in self.nodes))
-        aborted = start_task(at_once.wait())
+        """Do `stop_all` for the nodes, and complete their logs."""
         try:
-            await asyncio.wait({ends, aborted}, timeout=_STOP_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
+            return await stop_all(self.nodes, at_once, _STOP_TIMEOUT_S)
         finally:
-            aborted.cancel()
-            still_running = [node for node in self.nodes if node.runs]
-            for node in still_running:
-                self.kill(node)
-            await ends
             await asyncio.gather(*(self._finish_pump(node) for node in self.nodes))
-        return not still_running
 
     async def _start(self, node: LocalNode) -> None:
         seeds = [other.endpoint for other in self.nodes if other is not node and other.runs and other.endpoint]
@@ -266,13 +287,6 @@ def start_error(name: str, status: int, written: str, log: Path, plan: ClusterPl
             return cause
     last = next((line for line in reversed(written.splitlines()) if line.strip()), "it wrote nothing")
     return Error(f"node {name} {describe_end(status)} before it was ready: {last}", hint=f"its log is {log}")
-
-
-def send_signal(process: ChildProcess | None, number: signal.Signals) -> None:
-    """Signal a node's process, unless it has not started or has ended."""
-    if process is not None and process.returncode is None:
-        with contextlib.suppress(ProcessLookupError):  # it has exited, and the loop has not noticed yet
-            os.kill(process.pid, number)  # `Process.send_signal` may reap the child, and asyncio then reports 255
 
 
 def _environment(env: Mapping[str, str]) -> dict[str, str]:

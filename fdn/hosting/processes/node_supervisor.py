@@ -20,10 +20,10 @@ from typing import Any, Final
 
 from fdn.errors import DeadlineExceeded, Error, from_wire
 from fdn.hosting.data_folders import DEFAULT_FOLDER
-from fdn.hosting.processes.child_cluster import describe_end, read_start_report, send_signal
+from fdn.hosting.processes.child_cluster import RestartedProcess, describe_end, read_start_report, stop_all
 from fdn.hosting.processes.interrupt import Interrupt
 from fdn.hosting.processes.leash import SHARED_INPUT
-from fdn.hosting.processes.node_spawner import ChildProcess, NodeSpawner
+from fdn.hosting.processes.node_spawner import NodeSpawner
 from fdn.hosting.processes.source_watch import SourceWatch, remove_bytecode, syntax_errors
 from fdn.hosting.processes.watchdog import WorkerWatchdog
 from fdn.hosting.restarts import RESTART_STATUS, SUPERVISED, WATCHDOG, start_systemd_keepalives
@@ -93,21 +93,19 @@ class WorkerReporter:
     note: Callable[[str], None]
 
 
-class Worker:
-    """One supervised worker, across restarts of its process.
+class Worker(RestartedProcess):
+    """One supervised worker.
 
     Attributes:
-        ready: The start report that the worker printed when it was ready; empty before.
         port: The base port of the last process that was ready; empty before.
         error: The error that the worker printed if it could not start.
         pumps: The tasks that copy the worker's standard output and error.
     """
 
     def __init__(self, plan: WorkerPlan, label: str) -> None:
+        super().__init__()
         self.plan = plan
         self.label = label  # the prefix of each line of the worker's standard error
-        self.process: ChildProcess | None = None
-        self.ready: Mapping[str, Any] = {}
         self.port = ""
         self.error: Error | None = None
         self.watchdog: WorkerWatchdog | None = None
@@ -119,10 +117,6 @@ class Worker:
         return self.plan.name
 
     @property
-    def runs(self) -> bool:
-        return self.process is not None and self.process.returncode is None
-
-    @property
     def arguments(self) -> tuple[str, ...]:
         """The `fdn` arguments of the next process, without the seeds."""
         if not (self.plan.sticky_bind and self.port):
@@ -131,10 +125,7 @@ class Worker:
         return (*self.plan.arguments, f"--bind={self.plan.sticky_bind.rpartition(':')[0]}:{self.port}+")
 
     async def ended(self) -> int:
-        """Wait for the process to exit. Return its exit status, or the negated signal number."""
-        if self.process is None:
-            return 0
-        status = await self.process.wait()
+        status = await super().ended()
         if self.watchdog_task is not None:
             await asyncio.wait([self.watchdog_task])
         if self.pumps:  # print the worker's last output before any note about its exit
@@ -144,9 +135,6 @@ class Worker:
     def start_error(self, status: int) -> Error:
         """Return the error that explains why the worker exited before it was ready."""
         return self.error or Error(f"worker {self.name} {describe_end(status)} before it was ready")
-
-    def send(self, number: signal.Signals) -> None:
-        send_signal(self.process, number)
 
 
 class WorkerProcesses:
@@ -212,30 +200,9 @@ class WorkerProcesses:
             exit_reports.cancel()
 
     async def stop(self, at_once: asyncio.Event) -> bool:
-        """Stop all workers with SIGTERM, which drains them.
-
-        SIGKILL follows when `at_once` is set, or after `stop_timeout_s`.
-
-        Returns:
-            Whether every worker drained and exited by itself.
-        """
+        """Do `stop_all` for the workers. Return whether each has drained and exited by itself."""
         serving = [worker for worker in self.workers if worker.runs and worker.ready]
-        for worker in self.workers:
-            worker.send(signal.SIGTERM)
-            worker.send(signal.SIGCONT)  # a stopped process would never handle the SIGTERM
-        ends: asyncio.Future[Any] = asyncio.gather(*(worker.ended() for worker in self.workers))
-        aborted = start_task(at_once.wait())
-        try:
-            await asyncio.wait(
-                {ends, aborted}, timeout=self._options.stop_timeout_s, return_when=asyncio.FIRST_COMPLETED
-            )
-        finally:
-            aborted.cancel()
-            still_running = [worker for worker in self.workers if worker.runs]
-            for worker in still_running:
-                worker.send(signal.SIGKILL)
-            await ends
-        drained = not still_running
+        drained = await stop_all(self.workers, at_once, self._options.stop_timeout_s)
         for worker in serving:
             # A worker handles SIGTERM until it has drained, so death by that signal loses nothing.
             if (status := await worker.ended()) not in (0, -signal.SIGTERM, RESTART_STATUS):
