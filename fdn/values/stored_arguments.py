@@ -15,6 +15,7 @@ from fdn.errors import BadRequest
 __all__ = (
     "NAMELESS",
     "fits_parameters",
+    "outline_parameters",
     "parameter_at",
     "parameter_list",
     "rebind",
@@ -30,6 +31,17 @@ class _Parameters(NamedTuple):
     positional: tuple[str, ...]
     names: frozenset[str]
     variadic: str  # such as `*rest`, or empty
+
+
+def outline_parameters(signature: inspect.Signature) -> tuple[str, ...]:
+    """Return parameters as strings such as `user`, `size=` (with a default), `*args`, `**kwargs`, and a bare `*`."""
+    outline: list[str] = []
+    for it in signature.parameters.values():
+        if it.kind is it.KEYWORD_ONLY and not any(word.startswith("*") for word in outline):
+            outline.append("*")
+        stars = "*" * (it.kind is it.VAR_POSITIONAL) + "**" * (it.kind is it.VAR_KEYWORD)
+        outline.append(stars + it.name + "=" * (it.default is not it.empty))
+    return tuple(outline)
 
 
 def parameter_list(outline: Iterable[str]) -> str:

@@ -3,6 +3,9 @@
 `fdn.hosting.processes.prefork` forks idle *spare* processes, and this process adopts them as a child subreaper. Only
 the first start of a group uses spares. A later start runs a new interpreter, and so uses the version of fdn that is
 installed by then.
+
+If a node's process crashes, its forked children are killed. Its pipes are closed shortly after any exit, because a
+surviving child could hold them open, and their readers would then never end.
 """
 
 import asyncio
@@ -13,15 +16,49 @@ import signal
 import socket
 import sys
 import threading
-from collections.abc import AsyncIterator, Mapping, Sequence
-from typing import IO, Final, TypeAlias
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from typing import IO, Any, Final, TypeAlias
 
 from fdn.hosting.processes import leash
-from fdn.hosting.processes.child_cleanup import end_group, spawn
 
-__all__ = ("ChildProcess", "NodeSpawner")
+__all__ = ("ChildProcess", "NodeSpawner", "spawn")
 
 _PREFORK_NODES_MIN: Final = 4  # the smallest group that is preforked; fewer nodes start as quickly in parallel
+_PIPE_DRAIN_S: Final = 1.0  # for the last output of an ended process, whose children may keep its pipes open
+
+
+class _Supervised(asyncio.subprocess.SubprocessStreamProtocol):
+    transport: asyncio.SubprocessTransport
+
+    def connection_made(self, transport: Any) -> None:
+        self.transport = transport
+        super().connection_made(transport)
+
+    def process_exited(self) -> None:
+        _end_group(self.transport.get_pid(), self.transport.get_returncode() or 0, self._close_pipes)
+        super().process_exited()
+
+    def _close_pipes(self) -> None:
+        for number in range(3):
+            if (pipe := self.transport.get_pipe_transport(number)) is not None:
+                pipe.close()
+
+
+def _end_group(pid: int, status: int, close_pipes: Callable[[], None]) -> None:
+    """Clean up after an ended process: kill its children if it has crashed, and close its pipes soon."""
+    if status:
+        with contextlib.suppress(ProcessLookupError, PermissionError):  # the process group is empty
+            os.killpg(pid, signal.SIGKILL)
+    asyncio.get_running_loop().call_later(_PIPE_DRAIN_S, close_pipes)
+
+
+async def spawn(command: list[str], *, limit: int = 2**16, **options: Any) -> asyncio.subprocess.Process:
+    """Start `command` in a session of its own. The options are those of `asyncio.create_subprocess_exec`."""
+    loop = asyncio.get_running_loop()
+    transport, protocol = await loop.subprocess_exec(
+        lambda: _Supervised(limit, loop), *command, start_new_session=True, **options
+    )
+    return asyncio.subprocess.Process(transport, protocol, loop)
 
 
 class _Spare:
@@ -79,8 +116,7 @@ class _Spare:
     def _on_end(self, status: int) -> None:
         self.returncode = status
         self._ended.set()
-        # After a failure, this kills the process's own children. It closes the pipes a little later in any case.
-        end_group(self.pid, status, self._pipes.close)
+        _end_group(self.pid, status, self._pipes.close)
 
 
 ChildProcess: TypeAlias = asyncio.subprocess.Process | _Spare

@@ -1,6 +1,8 @@
 """The user's API for supervision: `spawn`, `children`, and the descriptions `fdn.Child` and `fdn.Supervisor`."""
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+import hashlib
+import itertools
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from typing import Any, Final, TypedDict, TypeVarTuple, Unpack, get_args, overload
 
 import msgspec
@@ -24,7 +26,6 @@ from fdn.services.supervision.requests import (
     SpawnTree,
     StopTree,
 )
-from fdn.services.supervision.tree_names import free_names
 from fdn.system_requests.handle import Handle
 from fdn.system_requests.typed import A, Port, Request, plain
 from fdn.system_requests.watch_iterator import WatchIterator
@@ -39,6 +40,7 @@ __all__ = ("Child", "ChildTree", "Children", "Supervisor", "spawn")
 _WAIT_S: Final = 10.0
 _OUTAGE_S: Final = 60.0
 _Ts = TypeVarTuple("_Ts")
+_TAKEN_MAX: Final = 10_000
 
 
 class _SpawnOptions(TypedDict, total=False):
@@ -383,7 +385,7 @@ async def spawn(  # type: ignore[misc]  # mypy does not match `*args: Any` with 
     if not name and child._spec.restart == "permanent":
         taken, run = _taken_names(port), _current_run()
         purpose = [cluster, sorted(headers.items()), *([run.path] if run else [])]
-        for derived in free_names(child._spec, purpose, taken):
+        for derived in _free_names(child._spec, purpose, taken):
             taken.add(derived)
             try:
                 return await _spawn_tree(port, Supervisor(derived, child), cluster, headers, change=False)
@@ -396,6 +398,21 @@ async def spawn(  # type: ignore[misc]  # mypy does not match `*args: Any` with 
     return await _spawn_tree(port, Supervisor(name, child), cluster, headers, change=change)
 
 
+def _free_names(child: ChildSpec, purpose: object, taken: set[str]) -> Iterator[str]:
+    """Yield the default names for a permanent child's tree. Each start of a program derives the same names.
+
+    Args:
+        purpose: Further facts of the spawn that make it another tree.
+        taken: The names that the caller has spawned. If it is full, there is no further name.
+    """
+    identity = hashlib.blake2b(msgspec.msgpack.encode([child.without_notes(), purpose]), digest_size=4)
+    for ordinal in itertools.takewhile(lambda _: len(taken) < _TAKEN_MAX, itertools.count()):
+        digest = identity.copy()
+        digest.update(b"%d" % ordinal)
+        if (name := f"{child.function}-{digest.hexdigest()}") not in taken:
+            yield name
+
+
 def _current_run() -> Any:
     """Return the `RunOwner` of the calling child, or None. Only a node imports that class's module."""
     module = imported("fdn.services.supervision.run_owner")
@@ -404,7 +421,7 @@ def _current_run() -> Any:
 
 def _taken_names(port: Port) -> set[str]:
     """Return the derived names of the caller's trees. Each run of a child begins without any."""
-    return run.tree_names if (run := _current_run()) else port.cached_handle(free_names, lambda _: set[str]())
+    return run.tree_names if (run := _current_run()) else port.cached_handle(_free_names, lambda _: set[str]())
 
 
 async def _spawn_tree(

@@ -13,6 +13,7 @@ import asyncio
 import collections
 import contextvars
 import functools
+import inspect
 import itertools
 import operator
 import os
@@ -23,12 +24,11 @@ import zlib
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar
 
-from fdn.scopes.background import is_task
+from fdn.scopes.background import is_task, start_task
 from fdn.services.tasks.decisions.workflow_retries import WAIT_FOR_TASKS
 from fdn.services.workflows.as_completed_order import rank_in_as_completed
 from fdn.services.workflows.history_cursor import FlowCursor
 from fdn.services.workflows.timer_replay import OnOwn, ReplayedTimers
-from fdn.services.workflows.wait_for_tasks import start_task_in_wait_for
 
 __all__ = ("Scheduler", "owner_var")
 
@@ -317,7 +317,7 @@ class _LoopRouter:
         if (family := _family_of(callback, is_own=is_own)) is None:
             return set_timer(time, callback, *args, context=context)
         if owner.has_wait_for_tasks:
-            start_task_in_wait_for(sys._getframe(1))
+            _start_task_in_wait_for(sys._getframe(1))
         context = contextvars.copy_context() if context is None else context
         # An anyio cancel scope checks the clock when its timer fires, and a replay fires early. So move its deadline to
         # now.
@@ -362,6 +362,31 @@ def _caller(depth: int) -> dict[str, Any]:
         frame = frame.f_back
     task = asyncio.current_task() if asyncio._get_running_loop() else None
     return getattr(task, "starter", globals())
+
+
+def _start_task_in_wait_for(frame: types.FrameType | None) -> None:
+    """If `wait_for` is setting its timer in `frame`, let it run its coroutine in a task, as up to Python 3.11.
+
+    The task delayed its branch. Equal calls match their entries by order, so a replay could swap their results.
+    """
+    while frame is not None and frame.f_globals.get("__name__", "").startswith("asyncio."):
+        if frame.f_code is asyncio.wait_for.__code__:
+            if inspect.iscoroutine(work := frame.f_locals[name := frame.f_code.co_varnames[0]]):
+                frame.f_locals[name] = _in_task(work)
+            return
+        frame = frame.f_back
+
+
+async def _in_task(work: Coroutine[Any, Any, Any]) -> Any:
+    task = start_task(work)
+    try:
+        await asyncio.wait([task])
+    except asyncio.CancelledError:
+        if task.cancel():
+            await asyncio.wait([task])
+        if task.cancelled() or task.exception() is None:
+            raise
+    return task.result()
 
 
 def _run(handle: asyncio.Handle) -> None:

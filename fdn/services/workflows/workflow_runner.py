@@ -4,18 +4,21 @@ A *run* lasts from the leader's grant until the workflow ends or waits. A *pass*
 function from its start. A waiting pass may stay *loaded* in the node's cache, and so span several runs.
 """
 
+import asyncio
+import contextlib
 import contextvars
 import weakref
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final
 
 import msgspec
 
-from fdn.errors import BadRequest, Denied
+from fdn.errors import BadRequest, Denied, Error
 from fdn.runner.function_runner import Runner
 from fdn.scopes.context import Scope
 from fdn.services.tasks.decisions.workflow_lifecycle import WORKFLOW_BUILD
 from fdn.services.tasks.face.definition import TaskDefinition
-from fdn.services.tasks.messages import RecordSteps, RunReport, TaskGrant, ToTaskLeader
+from fdn.services.tasks.messages import RecordRuns, RecordSteps, RunReport, TaskGrant, ToTaskLeader
 from fdn.services.tasks.requests import STEP_BYTES_MAX
 from fdn.services.tasks.value_encoding import outline_of, too_large
 from fdn.services.tasks.worker.run_state import RunInterrupted
@@ -23,7 +26,6 @@ from fdn.services.tasks.worker.task_runner import HeldRun, RunnerHost, TaskRunne
 from fdn.services.workflows.call_identity import build_of
 from fdn.services.workflows.flow import Flow
 from fdn.services.workflows.replay import Replay
-from fdn.services.workflows.step_batcher import StepBatcher
 from fdn.services.workflows.steps import StepWorkers
 from fdn.services.workflows.workflow_cache import FlowCache
 from fdn.services.workflows.workflow_pass import WorkflowPass
@@ -32,6 +34,60 @@ __all__ = ("WorkflowRunner",)
 
 _UNLOAD_S: Final = 0.5
 _caches: "weakref.WeakKeyDictionary[Runner, FlowCache]" = weakref.WeakKeyDictionary()  # one for each node
+_STEPS_MAX: Final = 128  # in one request
+_RESULT_BYTES_MAX: Final = 4096  # a step with a larger result is sent alone
+_REQUEST_TIMEOUT_S: Final = 10.0
+_Batch = list[tuple[RecordSteps, "asyncio.Future[Any]"]]
+
+
+class StepBatcher:
+    """Batches the `RecordSteps` of one workflow name and one loop iteration into `RecordRuns` requests.
+
+    A batch is sent once, without retries. If it brings no result for a message, the caller must send that message
+    alone.
+    """
+
+    def __init__(
+        self,
+        send_request: Callable[[ToTaskLeader, float], Awaitable[bytes]],
+        spawn: Callable[[Coroutine[Any, Any, None]], object],
+    ) -> None:
+        self._send_request = send_request
+        self._spawn = spawn
+        self._loop = asyncio.get_running_loop()
+        self._open: _Batch = []
+
+    def add(self, message: RecordSteps) -> "asyncio.Future[Any] | None":
+        """Add a message to the open batch, or return None if the message must be sent alone.
+
+        The future's result is the stored entries, or None if the batch has brought no result for the message.
+        """
+        if len(message.steps) != 1 or message.children:
+            return None
+        if (
+            message.steps[0].has_undo
+            or message.steps[0].outlasts_cancellation
+            or len(message.steps[0].packed) > _RESULT_BYTES_MAX
+        ):
+            return None  # sent alone, so that even a stopping node stores a step that has an undo
+        if not 0 < len(self._open) < _STEPS_MAX:
+            self._open = []
+            self._spawn(self._send(self._open))
+        self._open.append((message, reply := self._loop.create_future()))
+        return reply
+
+    async def _send(self, batch: _Batch) -> None:
+        if self._open is batch:
+            self._open = []
+        replies: list[Any] = [None] * len(batch)
+        try:
+            request = RecordRuns(batch[0][0].name, [message for message, _ in batch])
+            with contextlib.suppress(Error):
+                replies = msgspec.msgpack.decode(await self._send_request(request, _REQUEST_TIMEOUT_S)) or replies
+        finally:
+            for (_, future), reply in zip(batch, replies, strict=True):
+                if not future.done():
+                    future.set_result(reply)
 
 
 class WorkflowRunner(TaskRunner):

@@ -21,7 +21,6 @@ import msgspec
 from fdn.declarations import shared_tasks
 from fdn.errors import BadRequest, ConfigError, Error
 from fdn.services.tasks.face.celery_options import CELERY_HINTS
-from fdn.services.tasks.face.parameter_outline import outline_parameters
 from fdn.services.tasks.face.retries import RetryRule
 from fdn.services.tasks.records import HEADER, WHOLE_NAME, QueuePolicy
 from fdn.services.tasks.schedules import first_due
@@ -30,6 +29,7 @@ from fdn.values import annotations
 from fdn.values.arrays import plain_integer
 from fdn.values.backoff import Backoff
 from fdn.values.durations import Duration, read_seconds, refuse_months, to_seconds
+from fdn.values.stored_arguments import outline_parameters
 from fdn.values.units import parse_number
 from fdn.values.unset_marks import without_marks
 from fdn.workers.pool_limits import PoolLimits, pool_limits

@@ -26,12 +26,11 @@ from fdn.runner.run_hooks import node_classes
 from fdn.scopes.context import Context
 from fdn.services.tasks.arguments import rebind_packed, split_arguments
 from fdn.services.tasks.context import TaskContext
-from fdn.services.tasks.face.parameter_outline import outline_parameters
 from fdn.services.tasks.face.value_shapes import shape_of
 from fdn.services.tasks.value_encoding import noted_arguments, pack_value
 from fdn.values import annotations
 from fdn.values.imported_modules import after_autoreload
-from fdn.values.stored_arguments import parameter_at, parameter_list, renamed_in_place
+from fdn.values.stored_arguments import outline_parameters, parameter_at, parameter_list, renamed_in_place
 from fdn.values.type_notes import always_note
 
 __all__ = ("TaskSignature",)

@@ -2,7 +2,7 @@ import asyncio
 
 import pytest
 
-from fdn.hosting.processes.child_cleanup import spawn
+from fdn.hosting.processes.node_spawner import spawn
 
 
 @pytest.mark.timeout(60)

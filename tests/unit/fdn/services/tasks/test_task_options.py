@@ -15,10 +15,10 @@ import fdn
 from fdn.cli.root import run as run_command
 from fdn.services.partitions.tenant import partition_of
 from fdn.services.tasks.commands import parse_arguments
-from fdn.services.tasks.face.parameter_outline import fits_parameters, outline_parameters
 from fdn.services.tasks.face.task_sender import TaskSender
 from fdn.services.tasks.requests import CountTasks
 from fdn.testing import Cluster, until, virtual
+from fdn.values.stored_arguments import fits_parameters, outline_parameters
 
 
 def now() -> float:
