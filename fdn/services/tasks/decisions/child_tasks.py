@@ -14,7 +14,7 @@ import msgspec
 from fdn.errors import BadRequest, Cancelled, from_wire, to_wire
 from fdn.services.tasks import messages
 from fdn.services.tasks.decisions.task_store import TaskStore
-from fdn.services.tasks.records import ParentLink, TaskRecord, WorkflowRow, stamp_of
+from fdn.services.tasks.records import ParentLink, TaskRecord, WorkflowRow
 from fdn.services.tasks.requests import ENDED, STEP_BYTES_MAX
 from fdn.services.tasks.schedules import CLOCK_AHEAD_S
 
@@ -67,7 +67,7 @@ def retain_for_parent(store: TaskStore, record: TaskRecord, now: float) -> bool:
     if head is None or head.parent is None or not (head.build or _is_too_large(record)):
         return False
     store.workflows.outbox.append(messages.RequestChildRelease(head.parent.name, head.parent, store.name, record.id))
-    _restamp(store, record, now + max(0.0, CLOCK_AHEAD_S - store.row.policy.keep_s))
+    store.restamp(record, now + max(0.0, CLOCK_AHEAD_S - store.row.policy.keep_s))
     return True
 
 
@@ -86,14 +86,8 @@ def release_child(store: TaskStore, message: messages.ReleaseChild) -> None:
     if is_linked and record is not None and record.state in ENDED and not record.holder:
         head.parent = None
         store.workflows.save(record.id, head)
-        _restamp(store, record, record.finished_at)
+        store.restamp(record, record.finished_at)
 
 
 def _is_too_large(record: TaskRecord) -> bool:
     return record.result_file is not None and record.result_file.size > STEP_BYTES_MAX
-
-
-def _restamp(store: TaskStore, record: TaskRecord, at: float) -> None:
-    store.unindex(record)
-    record.stamp = stamp_of(at)
-    store.index(record)

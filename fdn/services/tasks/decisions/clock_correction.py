@@ -58,7 +58,7 @@ class FutureTimeCorrector:
         # `finished_at` has passed, and `keep` has not run out since.
         if not max(record.stamp / 1e6 + CLOCK_AHEAD_S, now - self._store.row.policy.keep_s) < record.finished_at <= now:
             return False
-        self._restamp(record, record.finished_at)
+        self._store.restamp(record, record.finished_at)
         return True
 
     def _clamp_timers(self, now: float) -> bool:
@@ -82,10 +82,5 @@ class FutureTimeCorrector:
             return False
         ids = [it[STAMP_DIGITS:] for state in ENDED for it in store.positions(state, _PAGE, start)]
         for record in filter(None, map(store.get, ids)):
-            self._restamp(record, min(record.finished_at or now, now))
+            self._store.restamp(record, min(record.finished_at or now, now))
         return bool(ids)
-
-    def _restamp(self, record: TaskRecord, at: float) -> None:
-        self._store.unindex(record)
-        record.stamp = stamp_of(at)
-        self._store.index(record)

@@ -6,7 +6,7 @@ Nobody could handle its refusal, so no limit refuses it.
 
 import itertools
 from collections.abc import Collection, Iterable, Sequence
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -21,39 +21,25 @@ from fdn.services.tasks.arguments import (
     priority_refusal,
 )
 from fdn.services.tasks.decisions.declared_names import name_arguments, withheld_option
-from fdn.services.tasks.decisions.merged_ids import MergedIds
 from fdn.services.tasks.decisions.submitted_options import differing_options, submitted_options
-from fdn.services.tasks.decisions.task_assignment import Granter
-from fdn.services.tasks.decisions.task_store import TaskStore
-from fdn.services.tasks.decisions.unique_keys import QUEUED_MAX, UniqueKeys, debounced_until, expiry_of
+from fdn.services.tasks.decisions.unique_keys import QUEUED_MAX, debounced_until, expiry_of
 from fdn.services.tasks.records import TaskRecord
-from fdn.services.tasks.requests import NewSchedule, NewTask, TaskState
+from fdn.services.tasks.requests import NewSchedule, NewTask
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.value_encoding import is_inline, outline_of
+
+if TYPE_CHECKING:
+    from fdn.services.tasks.decisions.task_queue import TaskQueue
 
 __all__ = ("TaskAdmission",)
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class _Queue(Protocol):
-    """The part of `TaskQueue` that the admission uses."""
-
-    store: TaskStore
-    granter: Granter
-    unique: UniqueKeys
-    merged_ids: MergedIds
-
-    @property
-    def unfinished(self) -> int: ...
-    def transition(self, record: TaskRecord, state: TaskState, now: float, due_at: float = 0.0) -> None: ...
-    def cancel(self, task_id: str, now: float, *, error: Error | None = None) -> bool: ...
-
-
 class TaskAdmission:
     """Turns the submissions of one name into stored tasks."""
 
-    def __init__(self, queue: _Queue, settings: TaskSettings) -> None:
+    def __init__(self, queue: "TaskQueue", settings: TaskSettings) -> None:
         self._queue = queue
         self._store = queue.store
         self._unique = queue.unique

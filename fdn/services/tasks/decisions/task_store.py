@@ -194,6 +194,12 @@ class TaskStore:
             self.earliest[record.state] = min(self.earliest[record.state], record.stamp / 1e6)
         self.touch(record)
 
+    def restamp(self, record: TaskRecord, at: float) -> None:
+        """Move a record to another time in the index of its state."""
+        self.unindex(record)
+        record.stamp = stamp_of(at)
+        self.index(record)
+
     def touch(self, record: TaskRecord) -> None:
         """Mark a record for saving, after a change that affects no index."""
         self._dirty[record.id] = record

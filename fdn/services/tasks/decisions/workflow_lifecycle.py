@@ -4,7 +4,7 @@ A workflow's *head* is its `WorkflowRow`. An *undo* is a step's compensation. A 
 or for an operator. A plain task is parked in the same way if its arguments do not fit its function.
 """
 
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -13,14 +13,14 @@ from fdn.services.tasks import messages
 from fdn.services.tasks.decisions.child_tasks import notify_parent
 from fdn.services.tasks.decisions.crashes import reset_crashes
 from fdn.services.tasks.decisions.parked_tasks import is_mismatch_error, parked_error
-from fdn.services.tasks.decisions.task_admission import TaskAdmission
-from fdn.services.tasks.decisions.task_assignment import Granter
-from fdn.services.tasks.decisions.task_store import TaskStore
 from fdn.services.tasks.decisions.workflow_retries import LOCK_HOLDER
 from fdn.services.tasks.messages import RunReport
 from fdn.services.tasks.records import NEVER, TaskRecord, WorkflowRow
-from fdn.services.tasks.requests import ENDED, TaskState
+from fdn.services.tasks.requests import ENDED
 from fdn.values.stored_arguments import renamed_in_place
+
+if TYPE_CHECKING:
+    from fdn.services.tasks.decisions.task_queue import TaskQueue
 
 __all__ = ("WORKFLOW_BUILD", "WorkflowLifecycle")
 
@@ -30,19 +30,6 @@ _REFUSED_FACT: Final = "cleaned_up"  # marks the error of a child that is parked
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class _Queue(Protocol):
-    """The part of `TaskQueue` that the workflows use."""
-
-    store: TaskStore
-    granter: Granter
-    admission: TaskAdmission
-
-    def transition(self, record: TaskRecord, state: TaskState, now: float, due_at: float = 0.0) -> None: ...
-    def release(self, record: TaskRecord, state: TaskState, now: float, due_at: float = 0.0) -> None: ...
-    def retry(self, task_id: str, now: float) -> bool: ...
-    def requeue(self, record: TaskRecord, now: float) -> None: ...
-
-
 class WorkflowLifecycle:
     """Changes the state of the workflows of one name. `WorkflowStore` holds their histories.
 
@@ -50,7 +37,7 @@ class WorkflowLifecycle:
         reopening: The ids of the ended workflows whose unread signals or whose parent may start a new run.
     """
 
-    def __init__(self, queue: _Queue) -> None:
+    def __init__(self, queue: "TaskQueue") -> None:
         self.reopening: dict[str, None] = {}
         self._queue = queue
         self._store = queue.store
