@@ -231,6 +231,11 @@ def test_the_commands_for_calls_tasks_and_actors(gateway, typed):
     assert typed(f"task result {task.id} --json") == SHOWN
     info = typed(f"task show {task.id} --json")
     assert (info["args"], info["result"]) == (["value", SHOWN], SHOWN)
+    keyed = node.submit(make, "value", {(1, 2): 3})
+    assert typed(f"task show {keyed.id} --json")["args"] == ["value", {"[1, 2]": 3}]
+    node.tasks.schedule(make, ("value", {(1, 2): 3}), id="keyed", every="1d")
+    assert typed("task schedules --json")[0]["args"] == ["value", {"[1, 2]": 3}]
+    assert '{"[1, 2]": 3}' in typed("task schedules")
     node.actor(Shelf, "a").get("value")
     assert typed("actor show shelf/a --json")["state"] == SHOWN
     node.actor(Shelf, "b").place()

@@ -266,7 +266,7 @@ def show(invocation: Invocation, /, task_id: str, name: str) -> None:
         task = client.tasks.get(task_id, name)
         steps = list(client.tasks.run(task.name, task.id).steps())
     if invocation.is_json:
-        invocation.emit(plain(task) | ({"steps": plain(steps)} if steps else {}))
+        invocation.emit(jsonable(plain(task) | ({"steps": plain(steps)} if steps else {})))
         return
     facts = _detail_fields(task)
     if steps:  # a workflow starts a new run after each wait, so the last run's figures would mislead

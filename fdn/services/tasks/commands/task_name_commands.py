@@ -13,7 +13,7 @@ from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.input_files import PAYLOAD_BYTES_MAX, spooled
 from fdn.cli.options import Invocation, long_duration, output_options, target_options
-from fdn.cli.output import Column, note
+from fdn.cli.output import Column, jsonable, note
 from fdn.errors import Error, NotFound
 from fdn.services.tasks.commands import (
     check_name,
@@ -101,7 +101,7 @@ def schedules(invocation: Invocation, /, name: str) -> None:
         counts = client.tasks.counts(name)
         found = [it for row in counts if row.schedules for it in client.tasks.schedules(row.name)]
     invocation.emit(
-        plain(found),
+        jsonable(plain(found)),
         *map(Column, ("id", "name", "schedule")),
         Column("next_run_at", "NEXT RUN", show=time_text),
         *(Column(key, show=lambda it: json.dumps(it, default=str) if it else "-") for key in ("args", "kwargs")),
