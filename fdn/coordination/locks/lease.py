@@ -95,13 +95,20 @@ class HeldLease:
         session: The handle of the session.
         lease: The current immutable lease, which each renewal replaces.
         users: The number of claims under the session. Their holders update it.
+        used_at: When the session was opened, or its latest claim began to end.
     """
 
     def __init__(self, session: int, lease: Lease, clock: Callable[[], float]) -> None:
         self.session = session
         self.lease = lease
         self.users = 0
+        self.used_at = clock()
         self._clock = clock
+
+    def end_use(self) -> None:
+        """Subtract a claim from `users`. The session must outlast the claim's removal, which is still under way."""
+        self.used_at = self._clock()
+        self.users -= 1
 
     @property
     def state(self) -> LeaseState:

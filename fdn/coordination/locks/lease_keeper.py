@@ -107,7 +107,7 @@ class LeaseKeeper:
             held = HeldLease(reply.result, Lease(ttl_s, sent_at), self._clock)
             # The lease has run since the request, which a far or new leader answers late.
             due_s = max(0.0, sent_at + ttl_s / _RENEWALS - self._clock())
-            self._timers[held] = self._loop.call_later(due_s, self._renew, held, self._clock())
+            self._timers[held] = self._loop.call_later(due_s, self._renew, held)
             opened.set_result(held)
 
         opening = OpenSession(self._name, ttl_s, delay_s, new_handle())
@@ -117,7 +117,7 @@ class LeaseKeeper:
         )
         return opened
 
-    def _renew(self, held: HeldLease, used_at: float) -> None:
+    def _renew(self, held: HeldLease) -> None:
         """Renew a lease and schedule its next renewal, unless it has expired or was unused for one TTL."""
         ttl_s, now = held.lease.ttl_s, self._clock()
         if held.state is LeaseState.EXPIRED:
@@ -125,15 +125,12 @@ class LeaseKeeper:
             if held.users:
                 _log.warning("a session has ended with %d locks on it", held.users)
             return
-        if held.users:
-            # `users` counts the claims on this lease. `used_at` is the last renewal at which there were any.
-            used_at = now
-        elif now - used_at > ttl_s:
+        if not held.users and now - held.used_at > ttl_s:
             del self._timers[held]
             held.lease = held.lease.ended()
             self._end(held.session, lambda reply: None)
             return
-        self._timers[held] = self._loop.call_later(ttl_s / _RENEWALS, self._renew, held, used_at)
+        self._timers[held] = self._loop.call_later(ttl_s / _RENEWALS, self._renew, held)
         if not self._is_responsive():
             return
 

@@ -209,7 +209,7 @@ class _NodeTicket(ClaimTicket):
         return True
 
     async def withdraw(self) -> None:
-        self.lease.users -= 1
+        self.lease.end_use()
         self._abandon()
 
     async def release(self, done: bool) -> bool:
@@ -233,7 +233,7 @@ class _NodeTicket(ClaimTicket):
         if not self.is_released:
             self.is_released = True
             self._set_over()
-            self.lease.users -= 1
+            self.lease.end_use()
             self._release_reply = self._execute(RemoveClaim(*self._queue_key, self.number, done, is_unseen))
         return self._release_reply
 

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 import fdn
+from fdn.consensus.claims import RemoveClaim
 from fdn.testing import Cluster, until, virtual
 from tests.unit.fdn.coordination.voters import three_voters
 
@@ -169,3 +170,25 @@ async def test_a_read_that_is_lost_with_its_node_goes_to_the_next_node(read):
         await asyncio.sleep(0.1)
         cluster.kill(cluster[0])
         await reading
+
+
+@virtual
+async def test_a_session_outlasts_a_slow_release_although_no_renewal_has_met_a_hold(monkeypatch):
+    async with Cluster(1) as cluster:
+        bridge, lock = cluster[0]._bridge, cluster[0].lock("it", ttl=9)
+        execute = bridge.execute
+
+        def execute_late(operation, timeout_s):
+            reply = asyncio.get_running_loop().create_future()
+
+            def send():
+                executed = execute(operation, timeout_s)
+                executed.add_done_callback(lambda _: bridge._settle([(reply, executed.result())]))
+
+            reply.get_loop().call_later(2.8 if isinstance(operation, RemoveClaim) else 0, send)
+            return reply
+
+        monkeypatch.setattr(bridge, "execute", execute_late)
+        for _ in range(6):  # each renewal, one in 3 s, falls into a release
+            async with lock:
+                await asyncio.sleep(0.21)
