@@ -13,7 +13,9 @@ from typing import Final
 
 import msgspec
 
-from fdn.consensus.claims import AddClaim, ClaimQueue, ClaimRefused, ClaimTable, OnQueueChanged
+from fdn.consensus.claims import AddClaim, ClaimRefused
+from fdn.consensus.claims.table import ClaimTable, OnQueueChanged
+from fdn.consensus.claims.wait_queue import ClaimQueue
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine.commands import (

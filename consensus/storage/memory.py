@@ -18,7 +18,7 @@ __all__ = ("MemoryStorage",)
 
 
 class MemoryStorage:
-    """A `fdn.consensus.storage.Storage` in memory. It keeps only snapshots, because the log is never read back.
+    """A `Storage` in memory. It keeps only snapshots, because the log is never read back.
 
     Args:
         initial_snapshot: The initial snapshot of a new member.

@@ -90,7 +90,7 @@ _decoder = msgspec.msgpack.Decoder(_RaftMetadata)
 
 
 class SqliteStorage:
-    """A `fdn.consensus.storage.Storage` in SQLite, with checksums and a mark file.
+    """A `fdn.consensus.storage.interface.Storage` in SQLite, with checksums and a mark file.
 
     Args:
         path: A directory for this node alone. It is created if it is missing.

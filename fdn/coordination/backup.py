@@ -26,9 +26,11 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.consensus.claims import ClaimKind, ClaimQueue, Item, ResizeSemaphore
-from fdn.consensus.machine import Delete, KeyValue, Machine, Operation, Put, Txn
+from fdn.consensus.claims import ClaimKind, Item, ResizeSemaphore
+from fdn.consensus.claims.wait_queue import ClaimQueue
+from fdn.consensus.machine import Delete, KeyValue, Operation, Put, Txn
 from fdn.consensus.machine.commands import RefillQueue, SkipRevisions
+from fdn.consensus.machine.machine import Machine
 from fdn.coordination.key_value.expiry import with_expiry
 from fdn.coordination.key_value.kv_validation import EXPIRY_PREFIX, is_shown
 from fdn.coordination.key_value.metadata_store import MetadataStore

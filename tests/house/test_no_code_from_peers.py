@@ -25,10 +25,6 @@ RUNS = {"eval", "exec", "compile", "__import__", "import_module", "run_path", "r
 RUNS |= {"_import_in_turn"}  # of fdn/__init__.py
 # Where something is run or imported by a name that is no constant, and whose word that is.
 BY_NAME = {
-    "consensus/claims/__init__.py": "a name of ours",
-    "consensus/machine/__init__.py": "a name of ours",
-    "consensus/raft/__init__.py": "a name of ours",
-    "consensus/storage/__init__.py": "a name of ours",
     "fdn/__init__.py": "a name of ours",
     "fdn/bench/worker.py": "a role of ours",
     "fdn/cli/root.py": "a command of ours",

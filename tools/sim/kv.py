@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from fdn.consensus.raft import Entry, EntryKind
+from fdn.consensus.raft.messages import Entry, EntryKind
 from tools.sim.history import History, Operation
 from tools.sim.process import Process
 from tools.sim.state_machine import Reply, Request, StateMachine

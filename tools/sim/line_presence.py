@@ -2,9 +2,10 @@
 
 from typing import Any
 
-from fdn.consensus.claims import ClaimKind, ClaimQueue
+from fdn.consensus.claims import ClaimKind
+from fdn.consensus.claims.wait_queue import ClaimQueue
 from fdn.consensus.machine import SetAbsentWaiters, decode_command
-from fdn.consensus.raft import Entry, EntryKind
+from fdn.consensus.raft.messages import Entry, EntryKind
 from tools.sim.machine_store import MachineStore
 from tools.sim.report import Violation
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from fdn.consensus.claims import ClaimKind
 from fdn.consensus.machine import Get
-from fdn.consensus.raft import RaftSettings
+from fdn.consensus.raft.settings import RaftSettings
 from tools.sim import faults, linearizability
 from tools.sim.faults import KINDS, Fault
 from tools.sim.history import History, Operation, Outcome

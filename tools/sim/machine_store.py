@@ -9,8 +9,10 @@ from typing import Any
 
 from fdn.consensus.claims import ClaimKind
 from fdn.consensus.identity import LogIndex
-from fdn.consensus.machine import ExpireSessions, Get, Leases, Machine, MachineLimits, encode_command
-from fdn.consensus.raft import Entry
+from fdn.consensus.machine import ExpireSessions, Get, MachineLimits, encode_command
+from fdn.consensus.machine.leases import Leases
+from fdn.consensus.machine.machine import Machine
+from fdn.consensus.raft.messages import Entry
 from tools.sim.state_machine import Request, StateMachine
 
 __all__ = ("MachineStore",)

@@ -8,7 +8,7 @@ import random
 from collections.abc import Callable, Sequence
 
 from fdn.consensus.identity import NodeId
-from fdn.consensus.raft import ChangeMembers, TransferLeadership
+from fdn.consensus.raft.interface import ChangeMembers, TransferLeadership
 from tools.sim.faults import Fault
 from tools.sim.raft_member import RaftMember
 from tools.sim.simulation import Simulation

@@ -16,26 +16,23 @@ import msgspec
 
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex, NodeId, Term
-from fdn.consensus.raft import (
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import (
     Apply,
     ChangeMembers,
     ChunkRead,
     ClockJumped,
     Compact,
-    Configuration,
     ConnectionLost,
     Durable,
     Effect,
-    Entry,
     Input,
     Persist,
     Persisted,
     PersistFailed,
     Proposal,
     Propose,
-    Raft,
     RaftRole,
-    RaftSettings,
     Read,
     ReadChunk,
     Received,
@@ -45,16 +42,16 @@ from fdn.consensus.raft import (
     Restored,
     RoleChanged,
     Send,
-    Snapshot,
     SnapshotFailed,
     SnapshotTaken,
     StoreChunk,
     TakeSnapshot,
     Tick,
     TransferLeadership,
-    decode,
-    encode,
 )
+from fdn.consensus.raft.messages import Entry, Snapshot, decode, encode
+from fdn.consensus.raft.raft import Raft
+from fdn.consensus.raft.settings import RaftSettings
 from tools.sim.disk import DiskOutcome, Journal
 from tools.sim.kv import KvStore
 from tools.sim.network import DialOutcome

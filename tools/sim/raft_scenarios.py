@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.consensus.raft import RaftSettings
+from fdn.consensus.raft.settings import RaftSettings
 from tools.sim import faults, linearizability
 from tools.sim.faults import KINDS, ClockFault, Crash, Cut, Fault, Pause
 from tools.sim.history import History, Outcome, write_gap_s

@@ -8,26 +8,20 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from fdn.consensus.identity import LogIndex, Term
-from fdn.consensus.raft import (
-    Configuration,
-    Durable,
-    Entry,
-    Message,
-    Persist,
-    Raft,
-    RaftRole,
-    RaftStatus,
-    Restore,
-    Snapshot,
-)
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import Durable, Persist, RaftRole, RaftStatus, Restore
 from fdn.consensus.raft.messages import (
     KEEP_ALIVE,
     AppendEntriesReply,
+    Entry,
     Heartbeat,
+    Message,
     PreVote,
     PreVoteReply,
     RequestVoteReply,
+    Snapshot,
 )
+from fdn.consensus.raft.raft import Raft
 from tools.sim.report import Violation
 
 __all__ = ("RaftWatch", "SyncedLog")

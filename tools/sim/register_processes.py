@@ -1,6 +1,6 @@
 """Simulated replicas of quorum registers, and clients that use them and record their history.
 
-The clients drive `fdn.consensus.registers.QuorumOperation` as a node does. They retry until a timeout, use stand-ins in
+The clients drive `QuorumOperation` as a node does. They retry until a timeout, use stand-ins in
 a sloppy quorum, and continue read repair after an operation has returned.
 """
 
@@ -11,16 +11,9 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.consensus.registers import (
-    LoadRegister,
-    Quorum,
-    QuorumOperation,
-    Register,
-    RegisterStore,
-    ReplicaRequest,
-    Stamp,
-    StoreRegister,
-)
+from fdn.consensus.registers.operation import LoadRegister, QuorumOperation, ReplicaRequest, StoreRegister
+from fdn.consensus.registers.quorum import Quorum
+from fdn.consensus.registers.register_store import Register, RegisterStore, Stamp
 from tools.sim.disk import DiskOutcome
 from tools.sim.history import History
 from tools.sim.history import Operation as Noted

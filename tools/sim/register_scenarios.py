@@ -10,7 +10,8 @@ import itertools
 from collections.abc import Sequence
 from typing import Final
 
-from fdn.consensus.registers import NEVER, Quorum, RegisterStore
+from fdn.consensus.registers.quorum import Quorum
+from fdn.consensus.registers.register_store import NEVER, RegisterStore
 from tools.sim import faults, linearizability
 from tools.sim.faults import Fault
 from tools.sim.history import History, Operation, Outcome

@@ -3,7 +3,7 @@
 import dataclasses
 from typing import Any, Protocol
 
-from fdn.consensus.raft import Entry
+from fdn.consensus.raft.messages import Entry
 
 __all__ = ("Reply", "Request", "StateMachine")
 

@@ -14,19 +14,12 @@ from typing import Any, Final
 
 from fdn.bench.round_statistics import percentile
 from fdn.consensus.identity import LogIndex, NodeId, Term
-from fdn.consensus.machine import (
-    CloseSession,
-    Machine,
-    MachineLimits,
-    OpenSession,
-    Put,
-    SessionCommand,
-    Txn,
-    encode_command,
-)
-from fdn.consensus.raft import Configuration, Entry, EntryKind, Persist, Snapshot
-from fdn.consensus.raft.interface import Compact
-from fdn.consensus.storage import SqliteStorage
+from fdn.consensus.machine import CloseSession, MachineLimits, OpenSession, Put, SessionCommand, Txn, encode_command
+from fdn.consensus.machine.machine import Machine
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import Compact, Persist
+from fdn.consensus.raft.messages import Entry, EntryKind, Snapshot
+from fdn.consensus.storage.sqlite import SqliteStorage
 from fdn.testing import NodeProcess, ProcessCluster, eventually
 from tools.runs import NONE, SOME, RunParser, Targets, report
 from tools.soaks.power_cuts import ask, voters

@@ -10,7 +10,8 @@ from typing import Final
 
 import msgspec
 
-from fdn.consensus.machine import Compacted, Get, KeyChange, Machine
+from fdn.consensus.machine import Compacted, Get, KeyChange
+from fdn.consensus.machine.machine import Machine
 from fdn.coordination.requests.messages import CatchUpReply, CatchUpRequest, KeyChangeBatch
 
 __all__ = ("ChangeBroadcaster", "catch_up_page", "change_batches")

@@ -33,7 +33,7 @@ from fdn.errors import Denied, Error
 from fdn.scopes.background import cancel_all, done_within, settle, start_task
 
 if TYPE_CHECKING:
-    from fdn.consensus.machine import KeyValueStore
+    from fdn.consensus.machine.kv_store import KeyValueStore
 
 __all__ = ("KvReadReplica",)
 
@@ -155,7 +155,7 @@ class KvReadReplica:
 
         The replica gets the first page's revision, so the next poll brings the changes made during the load.
         """
-        from fdn.consensus.machine import KeyValueStore
+        from fdn.consensus.machine.kv_store import KeyValueStore
 
         began, entries, size = page.revision, list[KeyValue](), 0
         while page.rows:

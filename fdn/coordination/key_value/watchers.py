@@ -4,7 +4,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
-from fdn.consensus.machine import Compacted, Machine
+from fdn.consensus.machine import Compacted
+from fdn.consensus.machine.machine import Machine
 from fdn.scopes.background import done_within, settle
 
 __all__ = ("KeyIndex", "Watchers")

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.consensus.registers import Register
+from fdn.consensus.registers.register_store import Register
 from fdn.coordination.leaderless.part import LeaderlessPart
 from fdn.errors import Conflict, Error
 from fdn.runtime.membership.disks import has_disk, no_disk_error

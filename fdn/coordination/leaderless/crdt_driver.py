@@ -12,8 +12,8 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.consensus.storage import Copy
-from fdn.consensus.storage import Forget as Erase
+from fdn.consensus.storage.versioned_values import Copy
+from fdn.consensus.storage.versioned_values import Forget as Erase
 from fdn.coordination.leaderless.crdt_replica import (
     ApplyUpdate,
     CrdtReplica,

@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.consensus.storage import Copy, CopyStorage, Forget, StorageError
+from fdn.consensus.storage.errors import StorageError
 from fdn.consensus.storage.rollback_mark import Trust
+from fdn.consensus.storage.versioned_values import Copy, CopyStorage, Forget
 from fdn.coordination.leaderless.crdt_driver import SPACE, EventualDriver
 from fdn.coordination.leaderless.crdts import CrdtKind, ObjectUpdate
 from fdn.coordination.leaderless.first_sync import FirstSync

@@ -15,18 +15,10 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from fdn.consensus.registers import (
-    NEVER,
-    CopiesFull,
-    LoadRegister,
-    Quorum,
-    QuorumOperation,
-    Register,
-    RegisterStore,
-    ReplicaRequest,
-    StoreRegister,
-)
-from fdn.consensus.storage import Copy, Forget
+from fdn.consensus.registers.operation import LoadRegister, QuorumOperation, ReplicaRequest, StoreRegister
+from fdn.consensus.registers.quorum import Quorum
+from fdn.consensus.registers.register_store import NEVER, CopiesFull, Register, RegisterStore
+from fdn.consensus.storage.versioned_values import Copy, Forget
 from fdn.coordination.leaderless.crdt_driver import PersistWrite
 from fdn.errors import BadRequest, ConfigError, Conflict, Error, NoQuorum, Overloaded
 from fdn.runtime.control.request_fields import TIMEOUT_S, bounded, read
@@ -55,7 +47,7 @@ class RegisterRequest(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
         name: The name of the set of registers.
         key: The key of one register in that set.
         replicas: The names of the nodes that hold the set.
-        r: The read quorum, as in `fdn.consensus.registers.Quorum`; 0 means a majority.
+        r: The read quorum, as in `Quorum`; 0 means a majority.
         w: The write quorum; 0 means a majority.
         sloppy: Whether other members may stand in for unreachable replicas.
     """

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.consensus.storage import Copy
+from fdn.consensus.storage.versioned_values import Copy
 from fdn.coordination.leaderless.crdt_driver import PersistWrite
 from fdn.errors import BadRequest, Conflict, Error
 from fdn.runtime.membership.view import Member

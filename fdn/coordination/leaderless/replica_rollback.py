@@ -13,8 +13,8 @@ import contextlib
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
-from fdn.consensus.storage import Copy
 from fdn.consensus.storage.rollback_mark import Trust
+from fdn.consensus.storage.versioned_values import Copy
 from fdn.coordination.leaderless.crdt_driver import PersistWrite
 from fdn.coordination.leaderless.registers import Registers
 from fdn.coordination.leaderless.replica_holders import SPACE, ReplicaHolders

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.consensus.storage import Copy
+from fdn.consensus.storage.versioned_values import Copy
 from fdn.coordination.leaderless.crdt_driver import PersistWrite
 from fdn.coordination.leaderless.replica_holders import SPACE
 from fdn.runtime.membership.disks import has_lasting_disk

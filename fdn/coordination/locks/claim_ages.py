@@ -10,7 +10,8 @@ time, dates all of them. An index gets the time of the last mark at or before it
 import bisect
 from typing import Final
 
-from fdn.consensus.claims import ClaimKind, ClaimQueue
+from fdn.consensus.claims import ClaimKind
+from fdn.consensus.claims.wait_queue import ClaimQueue
 
 __all__ = ("ClaimAges",)
 

@@ -4,9 +4,10 @@ import shlex
 from collections.abc import Iterator
 from typing import Any, Final
 
-from fdn.consensus.claims import ClaimKind, ClaimQueue
+from fdn.consensus.claims import ClaimKind
+from fdn.consensus.claims.wait_queue import ClaimQueue
 from fdn.consensus.identity import LogIndex
-from fdn.consensus.machine import Machine
+from fdn.consensus.machine.machine import Machine
 from fdn.coordination.job_queue.dead_letter_queue import dead_letter_queue
 from fdn.coordination.locks.claim_ages import ClaimAges
 from fdn.runtime.parts.trends import Backlog, counted, rough_duration

@@ -14,9 +14,10 @@ from typing import Final
 
 import msgspec
 
-from fdn.consensus.claims import Claim, ClaimKind, ClaimQueue
+from fdn.consensus.claims import Claim, ClaimKind
+from fdn.consensus.claims.wait_queue import ClaimQueue
 from fdn.consensus.identity import LogIndex
-from fdn.consensus.machine import Machine
+from fdn.consensus.machine.machine import Machine
 from fdn.coordination.requests.messages import LineShown, WaitCondition, WaitQueueReply, WaitQueueRequest
 from fdn.scopes.background import done_within
 

@@ -15,7 +15,8 @@ import functools
 from collections.abc import Collection, Mapping
 from typing import Final, TypeAlias
 
-from fdn.consensus.claims import ClaimKind, ClaimQueue
+from fdn.consensus.claims import ClaimKind
+from fdn.consensus.claims.wait_queue import ClaimQueue
 from fdn.consensus.machine import SetAbsentWaiters, encode_command
 from fdn.coordination.raft_group.raft_driver import RaftDriver
 from fdn.coordination.requests.messages import WaitQueueRequest

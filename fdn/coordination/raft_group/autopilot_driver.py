@@ -14,7 +14,7 @@ import msgspec
 
 from fdn.consensus.autopilot import Autopilot, AutopilotSettings, Candidate, MembershipPlan, choose_extra_voters
 from fdn.consensus.identity import NodeId
-from fdn.consensus.raft import Configuration
+from fdn.consensus.raft.configuration import Configuration
 from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
 from fdn.coordination.raft_group.log_problems import STORAGE, problem_of
 from fdn.coordination.raft_group.raft_driver import RaftDriver

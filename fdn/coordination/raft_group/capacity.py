@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Final
 
-from fdn.consensus.machine import Machine
+from fdn.consensus.machine.machine import Machine
 from fdn.warnings.problems import Problem
 
 __all__ = ("capacity_problems",)

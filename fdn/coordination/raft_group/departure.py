@@ -22,7 +22,7 @@ from fdn.runtime.membership.view import Member, NodeState
 from fdn.runtime.parts.hand_over import eligible_successors
 
 if TYPE_CHECKING:
-    from fdn.consensus.raft import Configuration
+    from fdn.consensus.raft.configuration import Configuration
 
 __all__ = ("change_before_stop", "give_up_vote")
 

@@ -26,9 +26,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.consensus.identity import NodeId
-from fdn.consensus.raft import Configuration
+from fdn.consensus.raft.configuration import Configuration
 from fdn.consensus.raft.lineage import NONCE_BITS, make_stamp
-from fdn.consensus.storage import StorageError
+from fdn.consensus.storage.errors import StorageError
 from fdn.coordination.key_value.expiry import ExpirySweeper
 from fdn.coordination.key_value.read_replica import KvReadReplica
 from fdn.coordination.raft_group.detours import Detours
@@ -53,8 +53,8 @@ from fdn.values.entropy import random_bits
 
 if TYPE_CHECKING:
     from fdn.consensus.forks import LogSummary
-    from fdn.consensus.raft import RoleChanged
-    from fdn.consensus.storage import OpenedStorage, Write
+    from fdn.consensus.raft.interface import RoleChanged
+    from fdn.consensus.storage.interface import OpenedStorage, Write
     from fdn.coordination.key_value.change_feed import ChangeBroadcaster
     from fdn.coordination.raft_group.autopilot_driver import AutopilotDriver
     from fdn.coordination.raft_group.raft_driver import RaftDriver
@@ -249,7 +249,7 @@ class LocalLog:
     async def open(self, voters: Sequence[str], cluster_id: str, facts: "LogReplicaFacts | None" = None) -> None:
         """Open the log, and start the Raft member and the components that need a log. `voters` configures a new log."""
         await self._preload(REPLICA_CODE)
-        from fdn.consensus.raft import RaftSettings
+        from fdn.consensus.raft.settings import RaftSettings
         from fdn.coordination.key_value.change_feed import ChangeBroadcaster
         from fdn.coordination.raft_group.autopilot_driver import AutopilotDriver
         from fdn.coordination.raft_group.log_opening import open_log

@@ -14,18 +14,15 @@ from pathlib import Path
 from typing import Final
 
 from fdn.consensus.identity import LogIndex, NodeId, Term
-from fdn.consensus.machine import MachineLimits, MachineState
-from fdn.consensus.raft import Configuration, Snapshot
-from fdn.consensus.storage import (
-    LogCorrupted,
-    MemoryStorage,
-    OpenedStorage,
-    SqliteStorage,
-    Storage,
-    StorageError,
-    Write,
-    device,
-)
+from fdn.consensus.machine import MachineLimits
+from fdn.consensus.machine.machine import MachineState
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.messages import Snapshot
+from fdn.consensus.storage import device
+from fdn.consensus.storage.errors import LogCorrupted, StorageError
+from fdn.consensus.storage.interface import OpenedStorage, Storage, Write
+from fdn.consensus.storage.memory import MemoryStorage
+from fdn.consensus.storage.sqlite import SqliteStorage
 from fdn.coordination.raft_group.log_problems import corrupt_log_remedy
 from fdn.coordination.raft_group.raft_driver import read_snapshot_state
 from fdn.errors import ConfigError

@@ -28,7 +28,7 @@ _NO_VOTER_REMEDY: Final = (
 
 def storage_problem(group: "RaftDriver") -> str:
     """Return the problem of a member whose disk hangs or whose Raft core has stopped; otherwise ""."""
-    from fdn.consensus.raft import Cause
+    from fdn.consensus.raft.interface import Cause
 
     if not group.is_stopped:
         return f"the disk has finished no write for {_HANG_S:g} s; check it" if group.disk_silent_s >= _HANG_S else ""

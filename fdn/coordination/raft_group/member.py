@@ -19,7 +19,7 @@ import msgspec
 
 from fdn.consensus.identity import NodeId
 from fdn.consensus.machine import Txn
-from fdn.consensus.raft import Configuration
+from fdn.consensus.raft.configuration import Configuration
 from fdn.coordination.job_queue.item_retries import ItemRetries
 from fdn.coordination.key_value.expiry import ExpirySweeper, with_expiry
 from fdn.coordination.key_value.kv_requests import KvRequests
@@ -63,7 +63,7 @@ from fdn.runtime.membership.disks import is_volatile
 from fdn.transports.channel import Channel
 
 if TYPE_CHECKING:
-    from fdn.consensus.raft import RoleChanged
+    from fdn.consensus.raft.interface import RoleChanged
     from fdn.coordination.raft_group.raft_driver import RaftDriver
 
 __all__ = ("ConsensusMember",)

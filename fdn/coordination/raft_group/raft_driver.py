@@ -22,39 +22,28 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.consensus.claims import ClaimQueue, OnQueueChanged
+from fdn.consensus.claims.table import OnQueueChanged
+from fdn.consensus.claims.wait_queue import ClaimQueue
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex, NodeId
-from fdn.consensus.machine import (
-    Command,
-    ExpireSessions,
-    Get,
-    KeyValue,
-    Leases,
-    Machine,
-    MachineLimits,
-    MachineState,
-    Result,
-    encode_command,
-)
-from fdn.consensus.raft import (
+from fdn.consensus.machine import Command, ExpireSessions, Get, KeyValue, MachineLimits, Result, encode_command
+from fdn.consensus.machine.leases import Leases
+from fdn.consensus.machine.machine import Machine, MachineState
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import (
     Apply,
     Cause,
     ChangeMembers,
     ClockJumped,
-    Configuration,
     ConnectionLost,
     Effect,
-    EntryKind,
     Input,
     Persist,
     Persisted,
     PersistFailed,
     Proposal,
     Propose,
-    Raft,
     RaftRole,
-    RaftSettings,
     RaftStatus,
     Read,
     Received,
@@ -65,19 +54,23 @@ from fdn.consensus.raft import (
     SnapshotWanted,
     Tick,
     TransferLeadership,
-    decode,
-    encode,
 )
 from fdn.consensus.raft.log import Log
 from fdn.consensus.raft.messages import (
+    EntryKind,
     Heartbeat,
     Message,
     PreVote,
     PreVoteReply,
     RequestVote,
     TimeoutNow,
+    decode,
+    encode,
 )
-from fdn.consensus.storage import OpenedStorage, StorageError
+from fdn.consensus.raft.raft import Raft
+from fdn.consensus.raft.settings import RaftSettings
+from fdn.consensus.storage.errors import StorageError
+from fdn.consensus.storage.interface import OpenedStorage
 from fdn.coordination.locks.claim_ages import ClaimAges
 from fdn.coordination.raft_group.storage_driver import GroupStorage, StorageDriver, read_snapshot_state
 from fdn.coordination.requests.errors import error_of, stopping_error, unknown_outcome_error
@@ -125,7 +118,7 @@ class RaftDriver:
         has_followed: Whether this member has known a leader since its start.
         malformed: The number of malformed messages.
         ages: How long locks have been held, and items have waited.
-        on_queue_changed: Called with each wait queue that has changed; see `fdn.consensus.claims.ClaimTable`.
+        on_queue_changed: Called with each wait queue that has changed; see `ClaimTable`.
     """
 
     def __init__(

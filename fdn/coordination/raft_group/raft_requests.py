@@ -14,7 +14,8 @@ from fdn.errors import BadRequest, Conflict, NoQuorum, NotFound
 from fdn.transports.offload import offload
 
 if TYPE_CHECKING:
-    from fdn.consensus.raft import Configuration, RaftStatus, RoleChanged
+    from fdn.consensus.raft.configuration import Configuration
+    from fdn.consensus.raft.interface import RaftStatus, RoleChanged
     from fdn.coordination.raft_group.member import ConsensusMember
     from fdn.coordination.raft_group.raft_driver import RaftDriver
 

@@ -18,10 +18,11 @@ import msgspec
 from fdn.consensus.errors import RecoveryRefused
 from fdn.consensus.forks import fork_index, newest_log, refuses_candidate
 from fdn.consensus.identity import NodeId
-from fdn.consensus.machine import Delete, Machine, Operation, Put, SessionCommand, Txn
+from fdn.consensus.machine import Delete, Operation, Put, SessionCommand, Txn
 from fdn.consensus.machine.commands import CloseSession, OpenSession, SkipRevisions, encode_command
+from fdn.consensus.machine.machine import Machine
 from fdn.consensus.recovery import Survivor, choose, survey
-from fdn.consensus.storage import StorageError
+from fdn.consensus.storage.errors import StorageError
 from fdn.coordination.founding.split_brain import new_cluster_id
 from fdn.coordination.key_value.counter import COUNTER_PREFIX, RESTORED_MIN
 from fdn.coordination.key_value.kv_validation import EXPIRY_PREFIX

@@ -6,13 +6,9 @@ from typing import Protocol, TypeVar
 
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex
-from fdn.consensus.machine import (
-    Machine,
-    MachineLimits,
-    MachineState,
-    read_state,
-)
-from fdn.consensus.raft import (
+from fdn.consensus.machine import MachineLimits
+from fdn.consensus.machine.machine import Machine, MachineState, read_state
+from fdn.consensus.raft.interface import (
     ChunkRead,
     Compact,
     Input,
@@ -22,13 +18,14 @@ from fdn.consensus.raft import (
     ReadChunk,
     Restore,
     Restored,
-    Snapshot,
     SnapshotFailed,
     SnapshotTaken,
     StoreChunk,
     TakeSnapshot,
 )
-from fdn.consensus.storage import LogCorrupted, Storage, StorageError, Write
+from fdn.consensus.raft.messages import Snapshot
+from fdn.consensus.storage.errors import LogCorrupted, StorageError
+from fdn.consensus.storage.interface import Storage, Write
 
 __all__ = ("GroupStorage", "StorageDriver", "read_snapshot_state")
 

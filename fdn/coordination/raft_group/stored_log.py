@@ -13,11 +13,13 @@ from pathlib import Path
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.forks import LogSummary, first_difference
 from fdn.consensus.identity import LogIndex, NodeId, Term
-from fdn.consensus.machine import Machine, MachineLimits, SessionCommand, decode_command
-from fdn.consensus.raft import Configuration, Entry, EntryKind, Snapshot
+from fdn.consensus.machine import MachineLimits, SessionCommand, decode_command
+from fdn.consensus.machine.machine import Machine
+from fdn.consensus.raft.configuration import Configuration
 from fdn.consensus.raft.log import Log
-from fdn.consensus.storage import SqliteStorage
+from fdn.consensus.raft.messages import Entry, EntryKind, Snapshot
 from fdn.consensus.storage.files import sync, sync_folder
+from fdn.consensus.storage.sqlite import SqliteStorage
 from fdn.coordination.raft_group.incidents import LogIncident, write_incident
 from fdn.coordination.raft_group.rollback_evidence import LogReplicaFacts, read_facts, summary_of, write_facts
 from fdn.coordination.raft_group.storage_driver import read_snapshot_state

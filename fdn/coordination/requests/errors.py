@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 from fdn.errors import BadRequest, Conflict, Error, NoQuorum, NotLeader, Overloaded, Unreachable
 
 if TYPE_CHECKING:
-    from fdn.consensus.raft import RequestResult
+    from fdn.consensus.raft.interface import RequestResult
 
 __all__ = ("error_of", "member_stopped_error", "stopped_in_flight_error", "stopping_error", "unknown_outcome_error")
 
@@ -36,7 +36,7 @@ def unknown_outcome_error(why: str) -> Error:
 
 def error_of(result: "RequestResult") -> Error:
     """Return the error for a result whose outcome is not `DONE`."""
-    from fdn.consensus.raft import Refusal, RequestOutcome
+    from fdn.consensus.raft.interface import Refusal, RequestOutcome
 
     detail = f": {result.detail}" if result.detail else ""
     if result.outcome is RequestOutcome.UNKNOWN:

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.consensus.claims import ClaimQueue
+from fdn.consensus.claims.wait_queue import ClaimQueue
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import (
@@ -32,7 +32,7 @@ from fdn.consensus.machine import (
     encode_command,
 )
 from fdn.consensus.machine.commands import TruncatedEntries
-from fdn.consensus.raft import RaftRole
+from fdn.consensus.raft.interface import RaftRole
 from fdn.coordination.key_value.change_feed import catch_up_page
 from fdn.coordination.key_value.watch_cursor import UNREACHED
 from fdn.coordination.key_value.watchers import Watchers

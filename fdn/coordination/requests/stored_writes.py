@@ -11,7 +11,7 @@ from fdn.consensus.machine import Add, Get, Operation, Put, Txn
 from fdn.consensus.machine.commands import RefillQueue, Replace
 
 if TYPE_CHECKING:
-    from fdn.consensus.machine import Machine
+    from fdn.consensus.machine.machine import Machine
 
 __all__ = ("holds_stored_data", "is_stored_key", "stored_by")
 

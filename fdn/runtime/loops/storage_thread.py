@@ -25,7 +25,7 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-from fdn.consensus.storage import StorageError
+from fdn.consensus.storage.errors import StorageError
 from fdn.transports.offload import DiskThread
 from fdn.values.monotonic_clock import monotonic
 
@@ -42,7 +42,7 @@ _LINGER_S: Final = 0.1  # the thread waits for the next write, which saves an ex
 
 
 class Disk(Protocol[_Write_contra, _Opened_co]):
-    """The interface that `StorageThread` needs from a store; see `fdn.consensus.storage.Storage`."""
+    """The interface that `StorageThread` needs from a store; see `fdn.consensus.storage.interface.Storage`."""
 
     def open(self) -> _Opened_co: ...
 

@@ -19,7 +19,7 @@ from fdn.parts import PARTS, resolve
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
-    from fdn.consensus.claims import ClaimQueue
+    from fdn.consensus.claims.wait_queue import ClaimQueue
     from fdn.coordination.locks.claim_ages import ClaimAges
     from fdn.messages.client_meters import NameFigures
 

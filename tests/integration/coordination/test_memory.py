@@ -11,7 +11,7 @@ import pytest
 import fdn
 from fdn.consensus.machine import MachineLimits
 from fdn.consensus.machine.history import CLASS_BYTES_MAX
-from fdn.consensus.raft import RaftSettings
+from fdn.consensus.raft.settings import RaftSettings
 from fdn.messages.spans import _HEADERS_BYTES_MAX
 from fdn.testing import ProcessCluster
 from tools.soaks.power_cuts import three_voters

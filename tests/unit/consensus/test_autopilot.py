@@ -8,7 +8,8 @@ import pytest
 
 from fdn.consensus.autopilot import Autopilot, AutopilotSettings, Candidate, MembershipPlan
 from fdn.consensus.identity import LogIndex, NodeId, Term
-from fdn.consensus.raft import Configuration, PeerStatus, ProgressState, RaftRole, RaftStatus
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import PeerStatus, ProgressState, RaftRole, RaftStatus
 from tests.unit.consensus.raft.driver import Cluster
 
 SETTINGS = AutopilotSettings(dead_after_s=5.0, stable_s=10.0)

@@ -3,9 +3,9 @@
 import pytest
 
 from fdn.consensus.forks import LogSummary, fork_index, must_discard_log, newest_log, refuses_candidate
-from fdn.consensus.raft import Entry, EntryKind, Snapshot
 from fdn.consensus.raft.lineage import TENURES_MAX, UNKNOWN, Tenure, make_stamp
 from fdn.consensus.raft.log import Log
+from fdn.consensus.raft.messages import Entry, EntryKind, Snapshot
 
 FIRST = Tenure(1, 1, 11, 1_000)
 BEFORE = Tenure(3, 10, 33, 5_000)  # the restore lies between these two leaderships

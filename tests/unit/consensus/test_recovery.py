@@ -9,22 +9,13 @@ import pytest
 
 from fdn.consensus.errors import RecoveryRefused
 from fdn.consensus.identity import LogIndex, NodeId, Term
-from fdn.consensus.raft import (
-    Apply,
-    Configuration,
-    Durable,
-    Entry,
-    EntryKind,
-    Persist,
-    Persisted,
-    Raft,
-    RaftRole,
-    RaftSettings,
-    Snapshot,
-    Tick,
-)
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import Apply, Durable, Persist, Persisted, RaftRole, Tick
+from fdn.consensus.raft.messages import Entry, EntryKind, Snapshot
+from fdn.consensus.raft.raft import Raft
+from fdn.consensus.raft.settings import RaftSettings
 from fdn.consensus.recovery import choose, survey
-from fdn.consensus.storage import SqliteStorage
+from fdn.consensus.storage.sqlite import SqliteStorage
 
 FIVE = tuple(map(NodeId, "abcde"))
 FOUNDING = Snapshot(LogIndex(0), Term(0), Configuration(FIVE))

@@ -1,4 +1,5 @@
-from fdn.consensus.claims import Claim, ClaimKind, ClaimQueue, Item
+from fdn.consensus.claims import Claim, ClaimKind, Item
+from fdn.consensus.claims.wait_queue import ClaimQueue
 
 
 def line(kind: ClaimKind, *waiting: Claim, size: int = 0) -> ClaimQueue:

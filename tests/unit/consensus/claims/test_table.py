@@ -9,14 +9,14 @@ from fdn.consensus.claims import (
     Claim,
     ClaimKind,
     ClaimOperation,
-    ClaimQueue,
     ClaimRefused,
-    ClaimTable,
     PushItem,
     RemoveClaim,
     ResizeSemaphore,
     SetClaimValue,
 )
+from fdn.consensus.claims.table import ClaimTable
+from fdn.consensus.claims.wait_queue import ClaimQueue
 
 
 class Log:

@@ -18,7 +18,6 @@ from fdn.consensus.machine import (
     Get,
     Guard,
     KeyValue,
-    Machine,
     MachineLimits,
     OpenSession,
     Operation,
@@ -31,7 +30,8 @@ from fdn.consensus.machine import (
     TxnResult,
     encode_command,
 )
-from fdn.consensus.raft import Entry, EntryKind
+from fdn.consensus.machine.machine import Machine
+from fdn.consensus.raft.messages import Entry, EntryKind
 
 
 def apply(machine: Machine, command: Command | None) -> Result:

@@ -11,25 +11,20 @@ import blake3
 import msgspec
 
 from fdn.consensus.identity import LogIndex, NodeId, Term
-from fdn.consensus.raft import (
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import (
     Apply,
     ChangeMembers,
     ChunkRead,
     Compact,
-    Configuration,
     Durable,
     Effect,
-    Entry,
-    EntryKind,
     Input,
-    Message,
     Persist,
     Persisted,
     Proposal,
     Propose,
-    Raft,
     RaftRole,
-    RaftSettings,
     Read,
     ReadChunk,
     Received,
@@ -38,16 +33,25 @@ from fdn.consensus.raft import (
     Restored,
     RoleChanged,
     Send,
-    Snapshot,
     SnapshotTaken,
     StoreChunk,
     TakeSnapshot,
     Tick,
     TransferLeadership,
+)
+from fdn.consensus.raft.messages import (
+    AppendEntriesReply,
+    Entry,
+    EntryKind,
+    Message,
+    RequestVote,
+    RequestVoteReply,
+    Snapshot,
     decode,
     encode,
 )
-from fdn.consensus.raft.messages import AppendEntriesReply, RequestVote, RequestVoteReply
+from fdn.consensus.raft.raft import Raft
+from fdn.consensus.raft.settings import RaftSettings
 
 SETTINGS = RaftSettings(snapshot_after_entries=10_000)
 

@@ -17,8 +17,9 @@ import dataclasses
 import sys
 from collections.abc import Hashable, Iterator
 
-from fdn.consensus.raft import Cause, RaftRole, RaftSettings
+from fdn.consensus.raft.interface import Cause, RaftRole
 from fdn.consensus.raft.messages import Heartbeat, HeartbeatReply
+from fdn.consensus.raft.settings import RaftSettings
 from tests.unit.consensus.raft.driver import Cluster, Letter, nid
 
 _SETTINGS = RaftSettings(snapshot_after_entries=10_000, append_entries_max=1)

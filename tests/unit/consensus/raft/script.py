@@ -16,26 +16,22 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from fdn.consensus.raft import (
+from fdn.consensus.raft.configuration import Configuration, decode
+from fdn.consensus.raft.interface import (
     Apply,
     Compact,
-    Configuration,
     ConnectionLost,
     Effect,
-    Entry,
-    EntryKind,
-    Message,
     Persist,
-    RaftSettings,
     RequestResult,
     Restore,
     RoleChanged,
     Send,
-    Snapshot,
     StoreChunk,
     Tick,
 )
-from fdn.consensus.raft.configuration import decode
+from fdn.consensus.raft.messages import Entry, EntryKind, Message, Snapshot
+from fdn.consensus.raft.settings import RaftSettings
 from tests.unit.consensus.raft.driver import Cluster, Letter, Node, nid, seed_log
 
 _SETTINGS = RaftSettings(snapshot_after_entries=10_000, trailing_entries=0)

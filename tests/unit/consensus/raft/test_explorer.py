@@ -2,7 +2,8 @@
 
 import pytest
 
-from fdn.consensus.raft import Raft, quorum
+from fdn.consensus.raft import quorum
+from fdn.consensus.raft.raft import Raft
 from tests.unit.consensus.raft.explorer import explore
 
 STATES = 500  # seconds; run the module for more

@@ -5,8 +5,9 @@ import itertools
 import pytest
 
 from fdn.consensus.identity import LogIndex, Term
-from fdn.consensus.raft import Apply, Entry, EntryKind, Persist, RaftSettings, Received, Send
-from fdn.consensus.raft.messages import AppendEntries, AppendEntriesReply, Heartbeat
+from fdn.consensus.raft.interface import Apply, Persist, Received, Send
+from fdn.consensus.raft.messages import AppendEntries, AppendEntriesReply, Entry, EntryKind, Heartbeat
+from fdn.consensus.raft.settings import RaftSettings
 from tests.unit.consensus.raft.driver import Cluster, nid, seed_log
 
 I, T = LogIndex, Term  # noqa: E741

@@ -6,10 +6,9 @@ import msgspec
 import pytest
 
 from fdn.consensus.identity import LogIndex, Term
-from fdn.consensus.raft import (
+from fdn.consensus.raft.interface import (
     Cause,
     ClockJumped,
-    EntryKind,
     RaftRole,
     Read,
     Received,
@@ -22,6 +21,7 @@ from fdn.consensus.raft.leadership import Leadership, Resignation
 from fdn.consensus.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
+    EntryKind,
     Heartbeat,
     HeartbeatReply,
     RequestVote,

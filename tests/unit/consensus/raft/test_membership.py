@@ -6,19 +6,10 @@ import msgspec
 import pytest
 
 from fdn.consensus.identity import LogIndex, Term
-from fdn.consensus.raft import (
-    Cause,
-    ChangeMembers,
-    Configuration,
-    EntryKind,
-    RaftRole,
-    Received,
-    Refusal,
-    RequestOutcome,
-)
-from fdn.consensus.raft.configuration import MEMBERS_MAX, decode
+from fdn.consensus.raft.configuration import MEMBERS_MAX, Configuration, decode
+from fdn.consensus.raft.interface import Cause, ChangeMembers, RaftRole, Received, Refusal, RequestOutcome
 from fdn.consensus.raft.membership import MemberChange, change_validation_error
-from fdn.consensus.raft.messages import AppendEntries, TimeoutNow
+from fdn.consensus.raft.messages import AppendEntries, EntryKind, TimeoutNow
 from tests.unit.consensus.raft.driver import SETTINGS, Cluster, Letter, nid
 
 I, T = LogIndex, Term  # noqa: E741

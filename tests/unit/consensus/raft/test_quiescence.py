@@ -7,8 +7,9 @@ import msgspec
 import pytest
 
 from fdn.consensus.identity import LogIndex, Term
-from fdn.consensus.raft import ConnectionLost, RaftRole, RaftSettings, RequestOutcome, decode, encode
-from fdn.consensus.raft.messages import Heartbeat, HeartbeatReply
+from fdn.consensus.raft.interface import ConnectionLost, RaftRole, RequestOutcome
+from fdn.consensus.raft.messages import Heartbeat, HeartbeatReply, decode, encode
+from fdn.consensus.raft.settings import RaftSettings
 from tests.unit.consensus.raft.driver import Cluster, nid
 
 BUSY = RaftSettings(heartbeat_interval_s=0.08, lease_s=0.16)

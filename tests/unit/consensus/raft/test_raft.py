@@ -6,37 +6,37 @@ import msgspec
 import pytest
 
 from fdn.consensus.identity import LogIndex, Term
-from fdn.consensus.raft import (
+from fdn.consensus.raft.interface import (
     Cause,
     ClockJumped,
     ConnectionLost,
     Durable,
-    Entry,
-    EntryKind,
     Persist,
     Persisted,
     PersistFailed,
     RaftRole,
-    RaftSettings,
     Received,
     Refusal,
     RequestOutcome,
     RoleChanged,
     Send,
-    Snapshot,
     Tick,
 )
 from fdn.consensus.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
+    Entry,
+    EntryKind,
     Heartbeat,
     HeartbeatReply,
     PreVote,
     PreVoteReply,
     RequestVote,
     RequestVoteReply,
+    Snapshot,
     TimeoutNow,
 )
+from fdn.consensus.raft.settings import RaftSettings
 from tests.unit.consensus.raft.driver import SETTINGS, Cluster, Letter, nid, seed_log
 
 I, T = LogIndex, Term  # noqa: E741

@@ -6,7 +6,8 @@ import msgspec
 import pytest
 
 from fdn.consensus.identity import NodeId
-from fdn.consensus.raft import ConnectionLost, RaftRole, RaftSettings, Tick
+from fdn.consensus.raft.interface import ConnectionLost, RaftRole, Tick
+from fdn.consensus.raft.settings import RaftSettings
 from tests.unit.consensus.raft.driver import Cluster
 
 SEEDS = range(40)

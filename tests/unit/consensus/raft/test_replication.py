@@ -4,8 +4,8 @@ import msgspec
 import pytest
 
 from fdn.consensus.identity import LogIndex, Term
-from fdn.consensus.raft import ConnectionLost, ProgressState, Received, Send, Snapshot, Tick
-from fdn.consensus.raft.messages import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply
+from fdn.consensus.raft.interface import ConnectionLost, ProgressState, Received, Send, Tick
+from fdn.consensus.raft.messages import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, Snapshot
 from tests.unit.consensus.raft.driver import SETTINGS, Cluster, Letter, nid, seed_log
 
 I, T = LogIndex, Term  # noqa: E741

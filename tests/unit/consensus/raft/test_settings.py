@@ -3,7 +3,7 @@ from typing import Any
 
 import pytest
 
-from fdn.consensus.raft import RaftSettings
+from fdn.consensus.raft.settings import RaftSettings
 
 
 @pytest.mark.parametrize("field", RaftSettings.__struct_fields__)

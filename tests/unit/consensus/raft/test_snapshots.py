@@ -5,18 +5,17 @@ import msgspec
 import pytest
 
 from fdn.consensus.identity import LogIndex, NodeId, Term
-from fdn.consensus.raft import (
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import (
     ChunkRead,
     ProgressState,
     RaftRole,
-    RaftSettings,
     Received,
     Restore,
     SnapshotFailed,
     TakeSnapshot,
     Tick,
 )
-from fdn.consensus.raft.configuration import Configuration
 from fdn.consensus.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -30,6 +29,7 @@ from fdn.consensus.raft.messages import (
     Snapshot,
     SnapshotState,
 )
+from fdn.consensus.raft.settings import RaftSettings
 from fdn.consensus.raft.snapshots import SnapshotReceiver, SnapshotTransfer
 from tests.unit.consensus.raft.driver import Cluster, nid
 

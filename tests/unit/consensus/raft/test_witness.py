@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from fdn.consensus.identity import Term
-from fdn.consensus.raft import ConnectionLost, RaftRole, Refusal, RequestOutcome
+from fdn.consensus.raft.interface import ConnectionLost, RaftRole, Refusal, RequestOutcome
 from fdn.consensus.raft.messages import AppendEntries, InstallSnapshot
 from tests.unit.consensus.raft.driver import Cluster, nid
 

@@ -1,6 +1,6 @@
 import pytest
 
-from fdn.consensus.registers import NEVER, CopiesFull, Register, RegisterStore
+from fdn.consensus.registers.register_store import NEVER, CopiesFull, Register, RegisterStore
 
 
 def test_the_later_one_stays_whatever_the_order():

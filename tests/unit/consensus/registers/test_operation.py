@@ -1,6 +1,8 @@
 """Step by step what an operation asks; that promises are kept under faults is shown by the scenario `registers`."""
 
-from fdn.consensus.registers import NEVER, LoadRegister, Quorum, QuorumOperation, Register, StoreRegister
+from fdn.consensus.registers.operation import LoadRegister, QuorumOperation, StoreRegister
+from fdn.consensus.registers.quorum import Quorum
+from fdn.consensus.registers.register_store import NEVER, Register
 
 THREE = Quorum(("a", "b", "c"), 2, 2)
 OLD, NEW = Register((1, 5), b"old"), Register((2, 3), b"new")

@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from fdn.consensus.registers import Quorum
+from fdn.consensus.registers.quorum import Quorum
 
 
 @pytest.mark.parametrize("count", range(1, 7))

@@ -1,5 +1,5 @@
 from fdn.consensus.identity import LogIndex, Term
-from fdn.consensus.raft import Entry, EntryKind, Snapshot
+from fdn.consensus.raft.messages import Entry, EntryKind, Snapshot
 from fdn.consensus.storage.hash_chain import LINK_BYTES, START, link, snapshot_link
 
 

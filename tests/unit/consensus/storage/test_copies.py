@@ -3,8 +3,9 @@ import sqlite3
 
 import pytest
 
-from fdn.consensus.storage import Copy, CopyStorage, Forget, StorageFailed
+from fdn.consensus.storage.errors import StorageFailed
 from fdn.consensus.storage.rollback_mark import Trust
+from fdn.consensus.storage.versioned_values import Copy, CopyStorage, Forget
 from fdn.migrations.copies import add_checksums
 
 

@@ -1,8 +1,10 @@
 from pathlib import Path
 
 from fdn.consensus.identity import NodeId
-from fdn.consensus.raft import Snapshot
-from fdn.consensus.storage import MemoryStorage, SqliteStorage, Storage
+from fdn.consensus.raft.messages import Snapshot
+from fdn.consensus.storage.interface import Storage
+from fdn.consensus.storage.memory import MemoryStorage
+from fdn.consensus.storage.sqlite import SqliteStorage
 
 
 def test_both_are_storages(tmp_path: Path):

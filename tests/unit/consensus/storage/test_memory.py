@@ -2,8 +2,11 @@ import blake3
 import pytest
 
 from fdn.consensus.identity import LogIndex, Term
-from fdn.consensus.raft import Configuration, Restore, Snapshot, StoreChunk
-from fdn.consensus.storage import LogCorrupted, MemoryStorage
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import Restore, StoreChunk
+from fdn.consensus.raft.messages import Snapshot
+from fdn.consensus.storage.errors import LogCorrupted
+from fdn.consensus.storage.memory import MemoryStorage
 
 FOUNDING = Snapshot(LogIndex(0), Term(0))
 

@@ -5,7 +5,8 @@ import blake3
 import pytest
 
 from fdn.consensus.identity import LogIndex, Term
-from fdn.consensus.raft import Configuration, Snapshot
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.messages import Snapshot
 from fdn.consensus.storage.directory import LockedDirectory
 from fdn.consensus.storage.errors import LogCorrupted
 from fdn.consensus.storage.snapshot_files import SnapshotFiles

@@ -11,15 +11,12 @@ import blake3
 import pytest
 
 from fdn.consensus.identity import LogIndex, NodeId, Term
-from fdn.consensus.raft import Compact, Configuration, Entry, EntryKind, Persist, Restore, Snapshot, StoreChunk
-from fdn.consensus.storage import (
-    DirectoryLocked,
-    LogCorrupted,
-    OpenedStorage,
-    SqliteStorage,
-    StorageFailed,
-    StorageForeign,
-)
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import Compact, Persist, Restore, StoreChunk
+from fdn.consensus.raft.messages import Entry, EntryKind, Snapshot
+from fdn.consensus.storage.errors import DirectoryLocked, LogCorrupted, StorageFailed, StorageForeign
+from fdn.consensus.storage.interface import OpenedStorage
+from fdn.consensus.storage.sqlite import SqliteStorage
 
 ME = NodeId("a")
 FOUNDING = Snapshot(LogIndex(0), Term(0), Configuration((ME,)))
@@ -326,8 +323,11 @@ def test_after_a_failed_sync_nothing_is_written_any_more(disk: Disk, monkeypatch
 FILL = """
 import resource, signal, sys
 from pathlib import Path
-from fdn.consensus.raft import Configuration, Entry, EntryKind, Persist, Snapshot
-from fdn.consensus.storage import SqliteStorage, StorageFailed
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import Persist
+from fdn.consensus.raft.messages import Entry, EntryKind, Snapshot
+from fdn.consensus.storage.errors import StorageFailed
+from fdn.consensus.storage.sqlite import SqliteStorage
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
 resource.setrlimit(resource.RLIMIT_FSIZE, (300_000, 300_000))
 storage = SqliteStorage(Path(sys.argv[1]), "a", Snapshot(0, 0, Configuration(("a",))))
@@ -344,8 +344,10 @@ for index in range(1, 1000):
 WRITE = """
 import sys
 from pathlib import Path
-from fdn.consensus.raft import Configuration, Entry, EntryKind, Persist, Snapshot
-from fdn.consensus.storage import SqliteStorage
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import Persist
+from fdn.consensus.raft.messages import Entry, EntryKind, Snapshot
+from fdn.consensus.storage.sqlite import SqliteStorage
 storage = SqliteStorage(Path(sys.argv[1]), "a", Snapshot(0, 0, Configuration(("a",))))
 index = len(storage.open().durable.entries)
 while True:

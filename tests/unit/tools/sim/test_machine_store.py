@@ -3,7 +3,7 @@ import pytest
 from fdn.consensus.claims import AddClaim, ClaimKind
 from fdn.consensus.identity import LogIndex, Term
 from fdn.consensus.machine import Command, OpenSession, Put, SessionCommand, Txn, encode_command
-from fdn.consensus.raft import Entry, EntryKind
+from fdn.consensus.raft.messages import Entry, EntryKind
 from tools.sim.machine_store import MachineStore
 from tools.sim.state_machine import Request
 

@@ -1,7 +1,7 @@
 import functools
 import random
 
-from fdn.consensus.raft import RaftSettings
+from fdn.consensus.raft.settings import RaftSettings
 from tools.sim import faults
 from tools.sim.raft_changes import Change, HandOver, changes
 from tools.sim.raft_member import RaftMember, RaftMemberSettings

@@ -2,7 +2,8 @@ import functools
 
 import pytest
 
-from fdn.consensus.raft import RaftRole, RaftSettings
+from fdn.consensus.raft.interface import RaftRole
+from fdn.consensus.raft.settings import RaftSettings
 from tools.sim.disk import DiskConditions, Journal
 from tools.sim.history import History
 from tools.sim.kv import KvClient, KvClientSettings

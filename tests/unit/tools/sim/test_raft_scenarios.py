@@ -3,7 +3,7 @@
 import pytest
 
 from fdn.consensus.identity import Term
-from fdn.consensus.raft import Persist, Persisted
+from fdn.consensus.raft.interface import Persist, Persisted
 from fdn.consensus.raft.log import Log
 from tools.sim import raft_scenarios
 from tools.sim.kv import KvStore, Reply

@@ -5,27 +5,21 @@ import random
 import pytest
 
 from fdn.consensus.identity import LogIndex, NodeId, Term
-from fdn.consensus.raft import (
-    Configuration,
-    Durable,
-    Entry,
-    EntryKind,
-    Persist,
-    Persisted,
-    Raft,
-    RaftSettings,
-    Received,
-    Snapshot,
-    Tick,
-)
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import Durable, Persist, Persisted, Received, Tick
 from fdn.consensus.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
+    Entry,
+    EntryKind,
     HeartbeatReply,
     PreVote,
     PreVoteReply,
     RequestVoteReply,
+    Snapshot,
 )
+from fdn.consensus.raft.raft import Raft
+from fdn.consensus.raft.settings import RaftSettings
 from tools.sim.raft_watch import RaftWatch
 from tools.sim.report import Violation
 

@@ -1,6 +1,7 @@
 import functools
 
-from fdn.consensus.registers import Quorum, Register, RegisterStore
+from fdn.consensus.registers.quorum import Quorum
+from fdn.consensus.registers.register_store import Register, RegisterStore
 from tools.sim.history import History, Outcome
 from tools.sim.process import Process
 from tools.sim.register_processes import RegisterClient, RegisterClientSettings, RegisterReplica

@@ -6,7 +6,7 @@ import pytest
 
 import fdn
 from fdn.consensus.identity import NodeId
-from fdn.consensus.raft import Configuration
+from fdn.consensus.raft.configuration import Configuration
 from fdn.coordination.founding.rule import BootstrapRule
 from fdn.coordination.raft_group.log_opening import open_log
 from fdn.runtime.membership.identity import establish_identity

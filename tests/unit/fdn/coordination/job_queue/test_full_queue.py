@@ -6,7 +6,8 @@ import pytest
 
 import fdn
 from fdn.consensus.claims import AddClaim, ClaimKind, ClaimRefused, PushItem
-from fdn.consensus.machine import Machine, MachineLimits, OpenReserve
+from fdn.consensus.machine import MachineLimits, OpenReserve
+from fdn.consensus.machine.machine import Machine
 from fdn.coordination.raft_group import raft_driver
 from fdn.testing import Cluster, virtual
 from tests.unit.consensus.machine.test_machine import apply

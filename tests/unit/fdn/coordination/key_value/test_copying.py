@@ -6,7 +6,6 @@ from fdn.consensus.identity import LogIndex, Term
 from fdn.consensus.machine import (
     Command,
     Compacted,
-    Machine,
     MachineLimits,
     OpenSession,
     Put,
@@ -14,7 +13,8 @@ from fdn.consensus.machine import (
     Txn,
     encode_command,
 )
-from fdn.consensus.raft import Entry, EntryKind
+from fdn.consensus.machine.machine import Machine
+from fdn.consensus.raft.messages import Entry, EntryKind
 from fdn.coordination.key_value.change_feed import catch_up_page, change_batches
 from fdn.coordination.requests.messages import CatchUpRequest
 

@@ -2,7 +2,8 @@ import asyncio
 from collections.abc import Iterable
 from typing import Any, cast
 
-from fdn.consensus.machine import Compacted, KeyChange, Machine
+from fdn.consensus.machine import Compacted, KeyChange
+from fdn.consensus.machine.machine import Machine
 from fdn.coordination.key_value.watchers import Watchers
 from tests.unit.fdn.harness import virtual
 

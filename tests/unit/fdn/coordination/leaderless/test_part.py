@@ -1,6 +1,6 @@
 import pytest
 
-from fdn.consensus.storage import CopyStorage
+from fdn.consensus.storage.versioned_values import CopyStorage
 from fdn.errors import BadRequest, ConfigError, Error, Unreachable
 from fdn.runtime.membership.identity import COPIES_FILE
 from fdn.testing import Cluster, virtual

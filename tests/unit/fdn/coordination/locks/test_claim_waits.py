@@ -2,8 +2,9 @@ import asyncio
 
 from fdn.consensus.claims import AddClaim, ClaimKind, ClaimOperation, PushItem, RemoveClaim
 from fdn.consensus.identity import LogIndex, Term
-from fdn.consensus.machine import Command, Machine, MachineLimits, OpenSession, SessionCommand, encode_command
-from fdn.consensus.raft import Entry, EntryKind
+from fdn.consensus.machine import Command, MachineLimits, OpenSession, SessionCommand, encode_command
+from fdn.consensus.machine.machine import Machine
+from fdn.consensus.raft.messages import Entry, EntryKind
 from fdn.coordination.locks.claim_waits import ClaimWaits
 from fdn.coordination.requests.messages import WaitCondition, WaitQueueRequest
 from fdn.testing import virtual

@@ -1,7 +1,7 @@
 import pytest
 
 from fdn.consensus.identity import LogIndex
-from fdn.consensus.machine import Leases
+from fdn.consensus.machine.leases import Leases
 from fdn.coordination.locks.lease import Lease, LeaseState
 
 SAFE, JEOPARDY, EXPIRED = LeaseState

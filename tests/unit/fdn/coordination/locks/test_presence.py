@@ -8,7 +8,8 @@ import pytest
 
 import fdn
 from fdn.consensus.claims import AddClaim, ClaimKind
-from fdn.consensus.machine import Machine, MachineLimits
+from fdn.consensus.machine import MachineLimits
+from fdn.consensus.machine.machine import Machine
 from fdn.testing import Cluster, until, virtual
 from tests.unit.fdn.coordination.voters import in_role, three_voters
 

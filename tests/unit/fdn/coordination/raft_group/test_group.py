@@ -16,7 +16,6 @@ from fdn.consensus.machine import (
     Failure,
     Get,
     KeyValue,
-    Machine,
     MachineLimits,
     OpenSession,
     Put,
@@ -24,17 +23,15 @@ from fdn.consensus.machine import (
     Txn,
     TxnResult,
 )
-from fdn.consensus.raft import Configuration, Entry, EntryKind, RaftRole, RaftSettings, RoleChanged, Snapshot, encode
-from fdn.consensus.raft.messages import AppendEntries, InstallSnapshot
-from fdn.consensus.storage import (
-    MemoryStorage,
-    OpenedStorage,
-    SqliteStorage,
-    Storage,
-    StorageError,
-    StorageFailed,
-    Write,
-)
+from fdn.consensus.machine.machine import Machine
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import RaftRole, RoleChanged
+from fdn.consensus.raft.messages import AppendEntries, Entry, EntryKind, InstallSnapshot, Snapshot, encode
+from fdn.consensus.raft.settings import RaftSettings
+from fdn.consensus.storage.errors import StorageError, StorageFailed
+from fdn.consensus.storage.interface import OpenedStorage, Storage, Write
+from fdn.consensus.storage.memory import MemoryStorage
+from fdn.consensus.storage.sqlite import SqliteStorage
 from fdn.coordination.raft_group.raft_driver import RaftDriver, read_snapshot_state
 from fdn.errors import Conflict, DeadlineExceeded, Error, NoQuorum, NotLeader
 from fdn.runtime.loops.storage_thread import StorageThread

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 import fdn
-from fdn.consensus.storage import SqliteStorage
+from fdn.consensus.storage.sqlite import SqliteStorage
 from fdn.coordination.raft_group.recovery import SurvivingLogs, follow_recovery, recover_from
 from fdn.settings import ConsensusSettings
 from fdn.testing import Cluster, until, virtual

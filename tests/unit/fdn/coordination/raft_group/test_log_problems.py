@@ -2,7 +2,8 @@ import shutil
 
 import pytest
 
-from fdn.consensus.storage import SqliteStorage, StorageFailed
+from fdn.consensus.storage.errors import StorageFailed
+from fdn.consensus.storage.sqlite import SqliteStorage
 from fdn.coordination.raft_group.recovery import SurvivingLogs, recover_from
 from fdn.errors import Error, NoQuorum
 from fdn.settings import ConsensusSettings

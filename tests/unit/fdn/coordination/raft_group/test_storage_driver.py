@@ -1,6 +1,8 @@
-from fdn.consensus.machine import Machine, MachineLimits
-from fdn.consensus.raft import Configuration, SnapshotFailed, TakeSnapshot
-from fdn.consensus.storage import StorageError
+from fdn.consensus.machine import MachineLimits
+from fdn.consensus.machine.machine import Machine
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import SnapshotFailed, TakeSnapshot
+from fdn.consensus.storage.errors import StorageError
 from fdn.coordination.raft_group.storage_driver import StorageDriver
 
 

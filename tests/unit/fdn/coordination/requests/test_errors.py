@@ -1,7 +1,7 @@
 import pytest
 
 from fdn.consensus.identity import NodeId
-from fdn.consensus.raft import Refusal, RequestOutcome, RequestResult
+from fdn.consensus.raft.interface import Refusal, RequestOutcome, RequestResult
 from fdn.coordination.requests.errors import error_of
 from fdn.errors import Error, NotLeader
 

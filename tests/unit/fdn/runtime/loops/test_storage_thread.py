@@ -7,8 +7,12 @@ from collections.abc import Sequence
 import pytest
 
 from fdn.consensus.identity import LogIndex, NodeId, Term
-from fdn.consensus.raft import Configuration, Persist, Snapshot
-from fdn.consensus.storage import MemoryStorage, OpenedStorage, Storage, StorageError, StorageFailed, Write
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import Persist
+from fdn.consensus.raft.messages import Snapshot
+from fdn.consensus.storage.errors import StorageError, StorageFailed
+from fdn.consensus.storage.interface import OpenedStorage, Storage, Write
+from fdn.consensus.storage.memory import MemoryStorage
 from fdn.runtime.loops.storage_thread import StorageThread
 
 FOUNDING = Snapshot(LogIndex(0), Term(0), Configuration((NodeId("a"),)))
