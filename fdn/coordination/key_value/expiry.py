@@ -142,8 +142,8 @@ class ExpirySweeper:
         loop: asyncio.AbstractEventLoop,
         wall: Callable[[], float],
         is_leader: Callable[[], bool],
-        is_time_confirmed: Callable[[], bool] = lambda: True,
-        may_expire: Callable[[], bool] = lambda: False,
+        is_time_confirmed: Callable[[], bool],
+        may_expire: Callable[[], bool],
     ) -> None:
         self._machine = group.machine
         self._requester = requester

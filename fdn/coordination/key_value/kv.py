@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from fdn.consensus.machine import Get, Guard, KeyChange, KeyValue, Put, Txn, TxnResult
-from fdn.coordination.key_value.expiry import keeping_lifetimes, without_expiry
+from fdn.coordination.key_value.expiry import keeping_lifetimes, with_expiry, without_expiry
 from fdn.coordination.key_value.idle_watches import IdleWatch, IdleWatchPoller
 from fdn.coordination.key_value.kv_requests import read_kind, transaction_of
 from fdn.coordination.key_value.kv_validation import guard_of, ttl_seconds
@@ -83,9 +83,8 @@ class Kv(KvMethods[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
     async def _execute(self, operation: Txn, timeout: Duration | None, ttl: Duration | None = None) -> TxnResult:
         timeout_s = self._timeout(timeout)
         if ttl is not None and (ttl_s := ttl_seconds(ttl)) is not None:
-            return without_expiry(
-                operation, await self._execute(await self._bridge.expiring(operation, ttl_s), timeout)
-            )
+            expiring = with_expiry(operation, ttl_s, self._port.wall())
+            return without_expiry(operation, await self._execute(expiring, timeout))
         if covers_reserved_keys(operation):
             commit = functools.partial(self._execute, timeout=timeout)
             # The last two arguments commit the final transaction and the earlier shares. They differ only for a

@@ -31,7 +31,7 @@ from fdn.consensus.machine import (
     TxnResult,
 )
 from fdn.consensus.machine.commands import Replace
-from fdn.coordination.key_value.expiry import keeping_lifetimes, without_expiry
+from fdn.coordination.key_value.expiry import keeping_lifetimes, with_expiry, without_expiry
 from fdn.coordination.key_value.kv_validation import is_shown, ttl_seconds
 from fdn.coordination.key_value.reserved_keys import covers_reserved_keys, spare_reserved_keys
 from fdn.coordination.requests.awaiting import execute_operation, send_request
@@ -136,7 +136,6 @@ class KvRequests:
 
     Args:
         sessions_max: The number of sessions that clients may open here. One client may open half of them.
-        expiring: Returns a transaction whose keys expire after the given seconds.
         may_keep: Returns whether the cluster may store `key_rules`.
     """
 
@@ -145,11 +144,11 @@ class KvRequests:
         requester: Requester,
         loop: asyncio.AbstractEventLoop,
         sessions_max: int,
-        expiring: Callable[[Txn, float], Txn],
+        wall: Callable[[], float],
         may_keep: Callable[[], bool],
     ) -> None:
         self._may_keep = may_keep
-        self._expiring = expiring
+        self._wall = wall
         self._requester = requester
         self._loop = loop
         self._sessions_max = sessions_max
@@ -191,7 +190,7 @@ class KvRequests:
         unnumbered = functools.partial(self._commit, _Txn(fields.timeout_s))
         operation = await keeping_lifetimes(requested, fields.ttl_s, self._may_keep(), unnumbered)
         if (ttl_s := ttl_seconds(fields.ttl_s)) is not None:
-            operation = self._expiring(operation, ttl_s)
+            operation = with_expiry(operation, ttl_s, self._wall())
         if covers_reserved_keys(operation):
             read_entries = functools.partial(self._request, ConsensusRequestKind.READ, timeout_s=fields.timeout_s)
             result = await spare_reserved_keys(

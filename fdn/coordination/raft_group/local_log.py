@@ -44,7 +44,6 @@ from fdn.coordination.requests.messages import (
     KeyChangeBatch,
     encode,
 )
-from fdn.coordination.requests.requester import Requester
 from fdn.runtime.loops.plane_thread import PlaneLoop
 from fdn.runtime.membership.identity import FORMER_LOG, LOG_FOLDER, UNCOMPARED
 from fdn.scopes.background import cancel, cancel_all, start_task
@@ -53,17 +52,16 @@ from fdn.values.entropy import random_bits
 
 if TYPE_CHECKING:
     from fdn.consensus.forks import LogSummary
-    from fdn.consensus.raft.interface import RoleChanged
     from fdn.consensus.storage.interface import OpenedStorage, Write
     from fdn.coordination.key_value.change_feed import ChangeBroadcaster
     from fdn.coordination.raft_group.autopilot_driver import AutopilotDriver
+    from fdn.coordination.raft_group.member import ConsensusMember
     from fdn.coordination.raft_group.raft_driver import RaftDriver
     from fdn.coordination.raft_group.rollback_evidence import LogReplicaFacts
     from fdn.coordination.raft_group.rollback_guard import RollbackGuard
     from fdn.coordination.requests.responder import Responder
     from fdn.runtime.loops.storage_thread import StorageThread
 from collections.abc import Coroutine
-from typing import Protocol
 
 __all__ = ("REPLICA_CODE", "LocalLog")
 
@@ -80,21 +78,6 @@ REPLICA_CODE: Final = (
     "fdn.coordination.requests.permissions:denial_of",
     "fdn.coordination.requests.responder:Responder",
 )
-
-
-class _Member(Protocol):
-    """The part of `ConsensusMember` that the log uses."""
-
-    requester: Requester
-    read_replica_nodes: tuple[str, ...]
-
-    def name_of(self, node: str) -> str: ...
-    def known_voters(self) -> Sequence[str]: ...
-    def may_keep(self) -> bool: ...
-    def on_role_changed(self, changed: "RoleChanged") -> None: ...
-    def before_autopilot(self) -> None: ...
-    def update_status(self) -> None: ...
-    def update_status_soon(self) -> None: ...
 
 
 class LocalLog:
@@ -115,7 +98,7 @@ class LocalLog:
 
     def __init__(
         self,
-        member: _Member,
+        member: "ConsensusMember",
         consensus: LazyConsensus,
         loop: asyncio.AbstractEventLoop,
         rng: random.Random,

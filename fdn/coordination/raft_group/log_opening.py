@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Final
 
 from fdn.consensus.identity import LogIndex, NodeId, Term
-from fdn.consensus.machine import MachineLimits
 from fdn.consensus.machine.machine import MachineState
 from fdn.consensus.raft.configuration import Configuration
 from fdn.consensus.raft.messages import Snapshot
@@ -24,7 +23,7 @@ from fdn.consensus.storage.interface import OpenedStorage, Storage, Write
 from fdn.consensus.storage.memory import MemoryStorage
 from fdn.consensus.storage.sqlite import SqliteStorage
 from fdn.coordination.raft_group.log_problems import corrupt_log_remedy
-from fdn.coordination.raft_group.raft_driver import read_snapshot_state
+from fdn.coordination.raft_group.storage_driver import read_snapshot_state
 from fdn.errors import ConfigError
 from fdn.runtime.loops.storage_thread import StorageThread
 from fdn.runtime.membership.identity import LOG_FOLDER, NodeIdentity
@@ -123,7 +122,5 @@ async def _read_state(thread: StorageThread[Write, OpenedStorage], snapshot: Sna
     if not snapshot.size:
         return None
     read: asyncio.Future[MachineState] = asyncio.get_running_loop().create_future()
-    thread.run_snapshot_job(
-        lambda files: read_snapshot_state(files, snapshot, MachineLimits()), lambda state: settle(read, state)
-    )
+    thread.run_snapshot_job(lambda files: read_snapshot_state(files, snapshot), lambda state: settle(read, state))
     return await read

@@ -11,17 +11,15 @@ import contextlib
 import functools
 import logging
 import random
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from fdn.consensus.identity import NodeId
-from fdn.consensus.machine import Txn
 from fdn.consensus.raft.configuration import Configuration
 from fdn.coordination.job_queue.item_retries import ItemRetries
-from fdn.coordination.key_value.expiry import ExpirySweeper, with_expiry
+from fdn.coordination.key_value.expiry import ExpirySweeper
 from fdn.coordination.key_value.kv_requests import KvRequests
 from fdn.coordination.key_value.read_replica import KvReadReplica
 from fdn.coordination.locks.claim_requests import ClaimRequests
@@ -84,7 +82,6 @@ class ConsensusMember:
         consensus: Supplies the members, the settings and the data directory.
         boottime: Returns seconds of a clock that advances while the machine sleeps.
         preload: Imports the code that `module:name` references name, on another thread.
-        wall: Returns the seconds since 1970.
         is_time_confirmed: Returns whether `wall` is confirmed by more than this machine's clock.
 
     Attributes:
@@ -102,8 +99,8 @@ class ConsensusMember:
         rng: random.Random,
         boottime: Callable[[], float],
         preload: Callable[[Sequence[str]], Awaitable[None]],
-        wall: Callable[[], float] = time.time,
-        is_time_confirmed: Callable[[], bool] = lambda: True,
+        wall: Callable[[], float],
+        is_time_confirmed: Callable[[], bool],
     ) -> None:
         self._consensus = consensus
         self._control = consensus.control
@@ -112,8 +109,7 @@ class ConsensusMember:
         self._loop = loop
         self._unreadable = FailureLog(loop, "%d message(s) are not valid consensus messages, the last from %s: %s")
         self._rng = rng
-        self._wall = wall
-        self._me = NodeId(consensus.identity.node)
+        self.me = NodeId(consensus.identity.node)
         self._leader = ""  # according to gossip
         self._term = 0
         # The voters according to the leader's latest gossip. They are kept while no leader is known.
@@ -163,7 +159,7 @@ class ConsensusMember:
         self._bootstrap = GroupBootstrap(consensus, loop, self._local)
         self.incidents = self._local.incidents
         self.leases = LeaseKeeper(consensus.identity.name, self.requester, loop, boottime, self._control.is_responsive)
-        self._kv_requests = KvRequests(self.requester, loop, own.client_sessions_max, self.expiring, self.may_keep)
+        self._kv_requests = KvRequests(self.requester, loop, own.client_sessions_max, wall, self.may_keep)
         self.retries = ItemRetries(self.requester, loop, wall)
         self._claim_requests = ClaimRequests(self.requester, loop, self.retries)
         self._raft_requests = RaftRequests(self, loop)
@@ -188,7 +184,7 @@ class ConsensusMember:
         change = functools.partial(self.handle_request, "fdn.raft.change")
         if not self._is_lasting() and self._local.autopilot is not None:
             await self._local.autopilot.close()  # it would take the votes from memory again
-        self._has_given_up_vote = await give_up_vote(self._me, self._change_before_stop, change, timeout_s)
+        self._has_given_up_vote = await give_up_vote(self.me, self._change_before_stop, change, timeout_s)
         self._discards_log = self._has_given_up_vote and not self._is_lasting()
         group = self._local.group
         if group is not None and group.is_leader and len(group.status().configuration.voters) > 1:
@@ -205,18 +201,18 @@ class ConsensusMember:
         if self._has_given_up_vote or (not self._is_leaving and self._change_before_stop()):
             return ()
         # While another node leads, its gossip names the voters.
-        return self.known_voters() if self.leader() in ("", self._me) else self._voters
+        return self.known_voters() if self.leader() in ("", self.me) else self._voters
 
     def _change_before_stop(self) -> dict[str, str]:
         """Return the payload of the `fdn.raft.change` that a graceful stop needs; empty if it needs none."""
-        if self._local.group is None or (self._consensus.is_retiring and self._me not in self._voters):
+        if self._local.group is None or (self._consensus.is_retiring and self.me not in self._voters):
             return {}
         known = (
             Configuration(tuple(map(NodeId, self._voters)))
             if self._local.is_witness()
             else self._local.group.configuration
         )
-        return change_before_stop(self._me, known, self._consensus.members, is_lasting=self._is_lasting())
+        return change_before_stop(self.me, known, self._consensus.members, is_lasting=self._is_lasting())
 
     def _is_lasting(self) -> bool:
         """Return whether the cluster needs this node's disk after its stop.
@@ -269,10 +265,6 @@ class ConsensusMember:
         requests = self._claim_requests if name.startswith("fdn.line.") else self._kv_requests
         return requests.handle_request(name, payload)
 
-    def expiring(self, txn: Txn, ttl_s: float) -> Txn:
-        """Return `txn` with an expiry for each key that it writes."""
-        return with_expiry(txn, ttl_s, self._wall())
-
     def may_keep(self) -> bool:
         """Return whether the log may hold operations that keep the lifetime of a key."""
         return self._identity.may_write("key_rules")
@@ -280,11 +272,6 @@ class ConsensusMember:
     async def forward_request(self, node: str, request: str, payload: Any, timeout_s: float) -> Any:
         """Forward a system request to the leader, or to the relay that reaches it. The leader's errors are raised."""
         return await self._control.send_request(self._detours.next_hop(node), request, payload, timeout_s)
-
-    @property
-    def me(self) -> NodeId:
-        """This node's id."""
-        return self._me
 
     @property
     def group(self) -> "RaftDriver | None":
@@ -406,7 +393,7 @@ class ConsensusMember:
         """
         if self._leader and not self._control.is_huge():
             for node in self._voters:
-                if node not in (self._leader, self._me):
+                if node not in (self._leader, self.me):
                     self.requester.retry_sent_to(node)
 
     # -- `LeaderRoutes`, for the requester
@@ -422,15 +409,15 @@ class ConsensusMember:
         # `about` is the kind of the request. `COPY` is a read replica's request to catch up.
         wants_read_replica = request.about is ConsensusRequestKind.LOCAL_READ and not self._local.holds_data()
         if self.serves_reads() or (wants_read_replica and self._read_replica.can_serve(request.max_age_s)):
-            return self._me
-        eligible = [node for node in self._voters if node != self._me and self._has_data(node)]
+            return self.me
+        eligible = [node for node in self._voters if node != self.me and self._has_data(node)]
         if request.about is ConsensusRequestKind.COPY and eligible:
             return self._rng.choice(eligible)  # spread the load: there may be many read replicas
         return self.leader() or next(iter(eligible), "")
 
     def send_requests(self, node: str, requests: Sequence[ConsensusRequest]) -> bool:
         """Send requests to a node, which may be this node. Return False if there is no route to it now."""
-        if node == self._me:
+        if node == self.me:
             self._server.serve(node, requests)
             return True
         return send_fitting(
@@ -456,7 +443,7 @@ class ConsensusMember:
         decision = self._consensus.bootstrap.decide()
         is_wanted = self._bootstrap.is_wanted or self._settings.expect or self._local.is_opening()
         reason = _UNUSED if (decision.voters or decision.bootstrapper) and not is_wanted else decision.reason
-        return problem_of(self._consensus.members.get(self._me), STORAGE) or reason
+        return problem_of(self._consensus.members.get(self.me), STORAGE) or reason
 
     @property
     def is_wanted(self) -> bool:
@@ -514,25 +501,24 @@ class ConsensusMember:
         """Gossip this node's Raft status if it has changed, and pin the links to the other log replicas."""
         role, term, voters = "", 0, tuple[str, ...]()
         self._report_problems()
-        if (
-            self._local.group is not None and not self._local.holds_data()
-        ):  # its disk has failed, or the leader has removed it
-            self.requester.on_lost(self._me)  # watches that wait here move to another replica
+        # Its disk has failed, or the leader has removed it.
+        if self._local.group is not None and not self._local.holds_data():
+            self.requester.on_lost(self.me)  # watches that wait here move to another replica
         if self._local.is_stopped():
             self._control.pin(())
         elif self._local.is_witness():
-            votes = self._me in self._voters
+            votes = self.me in self._voters
             role = "witness" if votes else ""
             self._control.pin(self._voters if votes else ())
         elif self._local.group is not None:
             status = self._local.group.status()
             replicas = (*status.configuration.voters, *status.configuration.learners)
-            self._control.pin(replicas if self._me in replicas else ())
+            self._control.pin(replicas if self.me in replicas else ())
             if self._local.group.is_leader:
                 role, term, voters = "leader", status.term, status.configuration.voters
-            elif status.configuration.is_voter(self._me):
+            elif status.configuration.is_voter(self.me):
                 role = "voter"
-            elif self._me in status.configuration.learners:
+            elif self.me in status.configuration.learners:
                 role = "learner"
         current = (self._identity.cluster_id, role, term, voters, self._read_replica.is_active)
         if current != self._gossiped_status:
@@ -549,7 +535,7 @@ class ConsensusMember:
             else self._local.rollback.evidence
         )
         # The group has a leader and no longer counts this node as a voter, so its old log is no problem.
-        is_replaced = self._leader and self._local.group.known_leader is None and self._me not in self._voters
+        is_replaced = self._leader and self._local.group.known_leader is None and self.me not in self._voters
         problem = old_log_problem(evidence) if evidence and not is_replaced else ""
         if self._local.rollback.rivals and not self.leader():
             problem = forked_log_problem(", ".join(sorted(map(self.name_of, self._local.rollback.rivals))))

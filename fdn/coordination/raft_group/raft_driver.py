@@ -26,7 +26,7 @@ from fdn.consensus.claims.table import OnQueueChanged
 from fdn.consensus.claims.wait_queue import ClaimQueue
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex, NodeId
-from fdn.consensus.machine import Command, ExpireSessions, Get, KeyValue, MachineLimits, Result, encode_command
+from fdn.consensus.machine import ExpireSessions, Get, KeyValue, MachineLimits, Result, encode_command
 from fdn.consensus.machine.leases import Leases
 from fdn.consensus.machine.machine import Machine, MachineState
 from fdn.consensus.raft.configuration import Configuration
@@ -70,14 +70,15 @@ from fdn.consensus.raft.messages import (
 from fdn.consensus.raft.raft import Raft
 from fdn.consensus.raft.settings import RaftSettings
 from fdn.consensus.storage.errors import StorageError
-from fdn.consensus.storage.interface import OpenedStorage
+from fdn.consensus.storage.interface import OpenedStorage, Write
 from fdn.coordination.locks.claim_ages import ClaimAges
-from fdn.coordination.raft_group.storage_driver import GroupStorage, StorageDriver, read_snapshot_state
+from fdn.coordination.raft_group.storage_driver import StorageDriver
 from fdn.coordination.requests.errors import error_of, stopping_error, unknown_outcome_error
 from fdn.errors import DeadlineExceeded, Error, NoQuorum, NotLeader
+from fdn.runtime.loops.storage_thread import StorageThread
 from fdn.scopes.background import cancel, settle
 
-__all__ = ("GroupStorage", "RaftDriver", "read_snapshot_state")
+__all__ = ("RaftDriver",)
 
 _log = logging.getLogger(__name__)
 _LATE_S: Final = 0.02  # a timer that fires this much too late means that the loop was blocked
@@ -91,12 +92,9 @@ class RaftDriver:
     """One running member of a Raft group. All of it belongs to one loop.
 
     Args:
-        me: This node's id.
         opened: The durable state that the storage has loaded.
         storage: Writes the log and the snapshots.
         send: Sends an encoded message to a peer, if there is a route to it. It never waits.
-        loop: The control plane's loop.
-        rng: The source of randomness.
         changes_max: The number of recent changes that are kept for watches.
         boottime: Returns seconds of a clock that advances while the machine sleeps. Leases do not survive a jump
             between that clock and the loop's.
@@ -109,6 +107,7 @@ class RaftDriver:
         new_stamp: Returns the data that identifies a new leadership.
 
     Attributes:
+        machine: The state machine. Callers must not modify it.
         electable: While this log may be rolled back: the only candidates that this member helps to elect. Otherwise
             None.
         may_lead_alone: Consulted before the only voter elects itself or replicates, while `electable` is set.
@@ -125,13 +124,12 @@ class RaftDriver:
         self,
         me: NodeId,
         opened: OpenedStorage,
-        storage: GroupStorage,
+        storage: StorageThread[Write, OpenedStorage],
         send: Callable[[NodeId, bytes], object],
         loop: asyncio.AbstractEventLoop,
         rng: random.Random,
         *,
         settings: RaftSettings | None = None,
-        limits: MachineLimits | None = None,
         changes_max: int = 10_000,
         boottime: Callable[[], float],
         disk_wait_s: float = 0.0,
@@ -157,14 +155,13 @@ class RaftDriver:
         self._raft.new_stamp = new_stamp
         self.on_queue_changed: OnQueueChanged = lambda queue, settled: None
         self.ages = ClaimAges(loop.time())
-        limits = limits or MachineLimits()
-        self._machine = Machine(
-            limits,
+        self.machine = Machine(
+            MachineLimits(),
             changes_max=changes_max,
             on_session=self._on_session,
             on_wait_queue=self._on_queue_changed,
         )
-        self._disk = StorageDriver(storage, self._machine, limits, self._feed)
+        self._disk = StorageDriver(storage, self.machine, self._feed)
         self._disk_wait_s = disk_wait_s
         self._send = send
         # The expiry times of the sessions, kept only while this member leads. They are unrelated to the leader's lease
@@ -200,12 +197,12 @@ class RaftDriver:
     def start(self, state: MachineState | None = None, *, is_bootstrapper: bool = False) -> None:
         """Start the member.
 
-        `state` is the content of the stored snapshot, if there is one; see `read_snapshot_state`.
+        `state` is the content of the stored snapshot, if there is one; see `log_opening.open_log`.
         """
         if is_bootstrapper:
             self._raft.campaign_at(self._loop.time())
         if state is not None:
-            self._machine.install(state)
+            self.machine.install(state)
         self._rearm(self._loop.time())
 
     def close(self) -> None:
@@ -256,35 +253,15 @@ class RaftDriver:
 
     # -- requests
 
-    async def propose(self, command: Command, timeout_s: float) -> Result:
-        """Append a command to the log, and return its result once it is applied here.
-
-        Raises:
-            NotLeader: This node is not the leader; nothing was done. The error names the leader, if one is known.
-            Overloaded: Too many requests are in flight; nothing was done.
-            NoQuorum: The command was not committed in time, but may still be. The error names the silent voters.
-            Error: This node's part in consensus has ended.
-        """
-        future = self._loop.create_future()
-        request = self.submit(encode_command(command), lambda outcome: settle(future, outcome))
-        # The first proposal of a pass schedules the flush for all of them.
-        if len(self._proposed) == 1:
-            self._loop.call_soon(self.flush)
-        result: Result = await self._wait(request, future, timeout_s)
-        return result
-
-    def submit(self, command: bytes, done: Callable[[Result | Error], None]) -> int:
+    def submit(self, command: bytes, done: Callable[[Result | Error], None]) -> None:
         """Queue a command for the next `flush`. `done` is called once, with the result or the error.
 
-        Returns:
-            The request's number.
+        After `NotLeader` or `Overloaded`, nothing was done.
 
         Raises:
             Error: This node's part in consensus has ended.
         """
-        request = self._register(done)
-        self._proposed.append(Proposal(request, command))
-        return request
+        self._proposed.append(Proposal(self._register(done), command))
 
     def flush(self) -> None:
         """Propose the submitted commands to the core, as one batch."""
@@ -303,10 +280,10 @@ class RaftDriver:
 
         Raises:
             NoQuorum: No majority confirmed in time that this node's state is current.
-            Error: As for `propose`.
+            Error: This node's part in consensus has ended.
         """
         await self.confirm(timeout_s, lease=lease)
-        return self._machine.get(wanted)
+        return self.machine.get(wanted)
 
     async def confirm(self, timeout_s: float, *, lease: bool = False) -> None:
         """Wait until this node has applied every write that was acknowledged before this call: a read barrier.
@@ -362,10 +339,6 @@ class RaftDriver:
         finally:
             self._elections.discard(known)
 
-    def get_local(self, wanted: Get) -> tuple[tuple[KeyValue, ...], LogIndex]:
-        """Read from this node's state, however stale. Return the entries and the state's revision."""
-        return self._machine.get(wanted), self._machine.index
-
     async def change_members(
         self,
         voters: Iterable[NodeId],
@@ -380,7 +353,8 @@ class RaftDriver:
         Raises:
             Conflict: Another change is in progress.
             BadRequest: The new configuration is invalid.
-            Error: As for `propose`.
+            NotLeader: This node is not the leader; nothing was done. The error names the leader, if one is known.
+            NoQuorum: The change was not committed in time, but may still be. The error names the silent voters.
         """
         request, future = self._register_future()
         self._feed(ChangeMembers(request, frozenset(voters), frozenset(learners), frozenset(witnesses)))
@@ -390,7 +364,7 @@ class RaftDriver:
         """Hand leadership over to the named voter or, without a name, to the most up-to-date one.
 
         Raises:
-            Error: As `propose`.
+            Error: As for `change_members`.
         """
         request, future = self._register_future()
         self._feed(TransferLeadership(request, target))
@@ -402,13 +376,8 @@ class RaftDriver:
 
     def renew(self, handle: int) -> bool:
         """Renew a session. Return False if it has ended or is expiring, or if this node is not the leader."""
-        session = self._machine.sessions.by_handle(handle)
+        session = self.machine.sessions.by_handle(handle)
         return session is not None and self._leases.renew(session.number, self._loop.time())
-
-    @property
-    def machine(self) -> Machine:
-        """The state machine. Callers must not modify it."""
-        return self._machine
 
     def status(self) -> RaftStatus:
         """Return the status of the Raft core."""
@@ -606,7 +575,7 @@ class RaftDriver:
         last = effect.entries[-1]
         self.applied = max(self.applied, (last.term, last.index))
         for entry in effect.entries:
-            result = self._machine.apply(entry)
+            result = self.machine.apply(entry)
             if entry.kind is EntryKind.CONFIGURATION:
                 self._on_members()
             request = effect.requests.get(entry.index)
@@ -619,7 +588,7 @@ class RaftDriver:
     def _on_role(self, changed: RoleChanged) -> None:
         if changed.role is RaftRole.LEADER and not self._is_leader:
             self._is_leader = True
-            self._leases.become_leader(self._machine.sessions, self._loop.time())
+            self._leases.become_leader(self.machine.sessions, self._loop.time())
         elif changed.role is not RaftRole.LEADER and self._is_leader:
             self._is_leader = False
             self._leases.become_follower()

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import Callable, Sequence
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from fdn.consensus.claims import AddClaim
 from fdn.consensus.errors import RemoteProtocolError
@@ -29,25 +29,18 @@ from fdn.coordination.requests.messages import (
     ConsensusRequestKind,
     encode,
 )
-from fdn.coordination.requests.requester import Requester, new_handle
+from fdn.coordination.requests.requester import new_handle
 from fdn.coordination.requests.stored_writes import stored_by
 from fdn.errors import BadRequest, Error, NoQuorum, NotLeader, to_wire
 from fdn.runtime.membership.disks import is_volatile, no_disk_error, sees_disk
 from fdn.transports.errors import OversizedEnvelope
 
+if TYPE_CHECKING:
+    from fdn.coordination.raft_group.member import ConsensusMember
+
 __all__ = ("RequestServer",)
 
 _DIRECT: Final = "\0"  # a prefix of a requester's id: the replies go over its direct link
-
-
-class _Member(Protocol):
-    """The part of `ConsensusMember` that the server uses."""
-
-    requester: Requester
-
-    def leader(self) -> str: ...
-    def serves_reads(self) -> bool: ...
-    def bootstrap(self) -> None: ...
 
 
 class RequestServer:
@@ -55,7 +48,7 @@ class RequestServer:
 
     def __init__(
         self,
-        member: _Member,
+        member: "ConsensusMember",
         consensus: LazyConsensus,
         loop: asyncio.AbstractEventLoop,
         local: LocalLog,

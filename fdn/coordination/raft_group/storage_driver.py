@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Callable
-from typing import Protocol, TypeVar
 
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex
@@ -25,22 +24,12 @@ from fdn.consensus.raft.interface import (
 )
 from fdn.consensus.raft.messages import Snapshot
 from fdn.consensus.storage.errors import LogCorrupted, StorageError
-from fdn.consensus.storage.interface import Storage, Write
+from fdn.consensus.storage.interface import OpenedStorage, Storage, Write
+from fdn.runtime.loops.storage_thread import StorageThread
 
-__all__ = ("GroupStorage", "StorageDriver", "read_snapshot_state")
+__all__ = ("StorageDriver", "read_snapshot_state")
 
 _log = logging.getLogger(__name__)
-_T = TypeVar("_T")
-
-
-class GroupStorage(Protocol):
-    """The methods of `fdn.runtime.loops.storage_thread.StorageThread` that a `RaftDriver` needs."""
-
-    def write(self, write: Write, done: Callable[[], None] = lambda: None) -> None: ...
-
-    def write_within(self, wait_s: float, write: Write, done: Callable[[], None]) -> bool: ...
-
-    def run_snapshot_job(self, job: Callable[[Storage], _T], done: Callable[[_T | StorageError], None]) -> None: ...
 
 
 class StorageDriver:
@@ -52,11 +41,10 @@ class StorageDriver:
     """
 
     def __init__(
-        self, storage: GroupStorage, machine: Machine, limits: MachineLimits, feed: Callable[[Input], None]
+        self, storage: StorageThread[Write, OpenedStorage], machine: Machine, feed: Callable[[Input], None]
     ) -> None:
         self._storage = storage
         self._machine = machine
-        self._limits = limits
         self._feed = feed
         self._restoring: Snapshot | None = None  # the newest snapshot whose load was requested
 
@@ -102,7 +90,7 @@ class StorageDriver:
             self._machine.install(state)
             self._feed(Restored(snapshot.index))
 
-        self._storage.run_snapshot_job(lambda files: read_snapshot_state(files, snapshot, self._limits), loaded)
+        self._storage.run_snapshot_job(lambda files: read_snapshot_state(files, snapshot), loaded)
 
     def _on_saved(self, index: LogIndex, saved: Snapshot | StorageError) -> None:
         if isinstance(saved, StorageError):
@@ -112,14 +100,14 @@ class StorageDriver:
             self._feed(SnapshotTaken(index, saved.size, saved.digest))
 
 
-def read_snapshot_state(files: Storage, snapshot: Snapshot, limits: MachineLimits) -> MachineState:
+def read_snapshot_state(files: Storage, snapshot: Snapshot) -> MachineState:
     """Read the state in a snapshot. This blocks for long on a large state, so never call it on the loop.
 
     Raises:
         LogCorrupted: The snapshot is missing, or cannot be read.
     """
     try:
-        return read_state(files.read_snapshot(snapshot), limits)
+        return read_state(files.read_snapshot(snapshot), MachineLimits())
     except RemoteProtocolError as error:
         raise LogCorrupted(f"the snapshot of {snapshot.index} is of no use: {error}") from error
 

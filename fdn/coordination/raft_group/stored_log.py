@@ -78,7 +78,7 @@ class StoredLog:
     def _machine_at_snapshot(self) -> Machine:
         machine = Machine(MachineLimits())
         if self.log.snapshot.size:
-            machine.install(read_snapshot_state(self.storage, self.log.snapshot, MachineLimits()))
+            machine.install(read_snapshot_state(self.storage, self.log.snapshot))
         return machine
 
     def _changed_keys(self, first: int) -> list[str]:

@@ -10,7 +10,7 @@ import functools
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from fdn.consensus.machine import Operation, Txn
+from fdn.consensus.machine import Operation
 from fdn.coordination.requests.errors import stopping_error
 from fdn.coordination.requests.messages import ConsensusReply, ConsensusRequestKind
 from fdn.errors import Error
@@ -95,11 +95,6 @@ class ConsensusBridge:
         """Take a lease with `LeaseKeeper.take`, on the control plane's loop."""
         member = await self._host.run(self._consensus.member())
         return await self._host.run(member.leases.take(ttl_s, delay_s, timeout_s))
-
-    async def expiring(self, txn: Txn, ttl_s: float) -> Txn:
-        """Return `txn` with an expiry of `ttl_s` for its keys, as `ConsensusMember.expiring` builds it."""
-        member = await self._host.run(self._consensus.member())
-        return await self._host.call(lambda: member.expiring(txn, ttl_s))
 
     def may_keep(self) -> bool:
         """Return whether the log may hold operations that keep the lifetime of a key."""

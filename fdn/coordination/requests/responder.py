@@ -177,8 +177,7 @@ class Responder:
                 case ConsensusRequestKind.LOCAL_READ:
                     wanted = _gets.decode(request.body)
                     age_s = await self._group.refresh(request.max_age_s, _CONFIRM_S)
-                    entries, revision = self._group.get_local(wanted)
-                    outcome = TxnResult(True, (entries,), revision)
+                    outcome = TxnResult(True, (self._group.machine.get(wanted),), self._group.machine.index)
                 case ConsensusRequestKind.RENEW:
                     outcome = await self._renew(requester, _numbers.decode(request.body))
                 case ConsensusRequestKind.WATCH:

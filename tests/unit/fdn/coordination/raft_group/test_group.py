@@ -13,6 +13,7 @@ import pytest
 from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.machine import (
     CloseSession,
+    Command,
     Failure,
     Get,
     KeyValue,
@@ -22,6 +23,7 @@ from fdn.consensus.machine import (
     SessionCommand,
     Txn,
     TxnResult,
+    encode_command,
 )
 from fdn.consensus.machine.machine import Machine
 from fdn.consensus.raft.configuration import Configuration
@@ -32,9 +34,11 @@ from fdn.consensus.storage.errors import StorageError, StorageFailed
 from fdn.consensus.storage.interface import OpenedStorage, Storage, Write
 from fdn.consensus.storage.memory import MemoryStorage
 from fdn.consensus.storage.sqlite import SqliteStorage
-from fdn.coordination.raft_group.raft_driver import RaftDriver, read_snapshot_state
+from fdn.coordination.raft_group.raft_driver import RaftDriver
+from fdn.coordination.raft_group.storage_driver import read_snapshot_state
 from fdn.errors import Conflict, DeadlineExceeded, Error, NoQuorum, NotLeader
 from fdn.runtime.loops.storage_thread import StorageThread
+from fdn.scopes.background import settle
 from fdn.testing import until, virtual
 
 SETTINGS = RaftSettings(snapshot_after_entries=200, trailing_entries=20)
@@ -59,7 +63,7 @@ class Member:
         self.thread = StorageThread(storage, self.name, loop, lambda error: self.group.storage_failed(error))
         opened = await self.thread.open()
         snapshot = opened.durable.snapshot
-        state = read_snapshot_state(storage, snapshot, MachineLimits()) if snapshot.size else None
+        state = read_snapshot_state(storage, snapshot) if snapshot.size else None
         self.group = RaftDriver(
             self.name,
             opened,
@@ -68,7 +72,6 @@ class Member:
             loop,
             random.Random(f"{self.name}{self.cluster.seed}"),
             settings=SETTINGS,
-            limits=MachineLimits(),
             boottime=lambda: loop.time() + self.cluster.slept,
             on_changed=self.changes.append,
         )
@@ -128,8 +131,15 @@ async def running(path: Path, names: str = "abc") -> AsyncIterator[Cluster]:
             await member.stop()
 
 
+async def propose(group: RaftDriver, command: Command) -> Any:
+    outcome = asyncio.get_running_loop().create_future()
+    group.submit(encode_command(command), lambda it: settle(outcome, it))
+    outcome.get_loop().call_soon(group.flush)
+    return await asyncio.wait_for(outcome, 5.0)
+
+
 async def open_session(group: RaftDriver, ttl_s: float = 10.0) -> LogIndex:
-    number = await group.propose(OpenSession("test", ttl_s), 5.0)
+    number = await propose(group, OpenSession("test", ttl_s))
     assert isinstance(number, int)
     return LogIndex(number)
 
@@ -147,14 +157,13 @@ async def _writes_and_reads(path: Path) -> None:
     async with running(path) as cluster:
         leader = await cluster.leader()
         session = await open_session(leader)
-        done = await leader.propose(put(session, 1, "k", b"1"), 5.0)
+        done = await propose(leader, put(session, 1, "k", b"1"))
         assert isinstance(done, TxnResult)
         for member in cluster.members.values():  # a follower asks the leader when it may answer
             assert values(await member.group.get(Get("k"), 5.0)) == [b"1"]
         assert values(await leader.get(Get("k"), 5.0, lease=True)) == [b"1"]
-        rows, revision = leader.get_local(Get("k"))
-        assert (values(rows), revision) == ([b"1"], done.revision)
-        again = await leader.propose(put(session, 1, "k", b"1"), 5.0)
+        assert (values(leader.machine.get(Get("k"))), leader.machine.index) == ([b"1"], done.revision)
+        again = await propose(leader, put(session, 1, "k", b"1"))
         assert again == done, "once, however often it is asked for"
 
 
@@ -169,7 +178,7 @@ async def _who_does_not_lead(path: Path) -> None:
         await open_session(leader)
         follower = next(it.group for it in cluster.members.values() if it.group is not leader)
         with pytest.raises(NotLeader) as told:
-            await follower.propose(OpenSession("test", 10.0), 5.0)
+            await propose(follower, OpenSession("test", 10.0))
         assert told.value.leader == cluster.name_of(leader)
         with pytest.raises(NotLeader):
             await follower.transfer(None, 5.0)
@@ -187,7 +196,7 @@ async def _restart(path: Path) -> None:
         leader = await cluster.leader()
         session = await open_session(leader, 600.0)
         for sequence in range(1, 400):  # beyond a snapshot
-            await leader.propose(put(session, sequence, f"k{sequence % 50}", b"%d" % sequence), 5.0)
+            await propose(leader, put(session, sequence, f"k{sequence % 50}", b"%d" % sequence))
         assert any(cluster.path.rglob("snapshot-0*"))
         for member in cluster.members.values():
             await member.stop()
@@ -196,7 +205,7 @@ async def _restart(path: Path) -> None:
         leader = await cluster.leader()
         assert values(await leader.get(Get("k49"), 5.0)) == [b"399"]
         assert len(await leader.get(Get("k", prefix=True), 5.0)) == 50
-        answer = await leader.propose(put(session, 399, "k49", b"399"), 5.0)
+        answer = await propose(leader, put(session, 399, "k49", b"399"))
         assert isinstance(answer, TxnResult), "sessions survive with what was answered"
 
 
@@ -210,7 +219,7 @@ async def _failover(path: Path) -> None:
     async with running(path) as cluster:
         leader = await cluster.leader()
         session = await open_session(leader)
-        await leader.propose(put(session, 1, "k", b"1"), 5.0)
+        await propose(leader, put(session, 1, "k", b"1"))
         former = cluster.members[cluster.name_of(leader)]
         await former.stop()
         for member in cluster.members.values():
@@ -218,7 +227,7 @@ async def _failover(path: Path) -> None:
                 member.group.on_peer_lost(former.name)
         leader = await cluster.leader()
         assert cluster.members[cluster.name_of(leader)].changes[-1].role is RaftRole.LEADER
-        await leader.propose(put(session, 2, "k", b"2"), 5.0)
+        await propose(leader, put(session, 2, "k", b"2"))
         await former.start()
         assert values(await former.group.get(Get("k"), 5.0)) == [b"2"]
 
@@ -234,15 +243,17 @@ async def _no_quorum(path: Path) -> None:
         session = await open_session(leader)
         others = [name for name, it in cluster.members.items() if it.group is not leader]
         cluster.cut |= set(others)
+        leader.submit(encode_command(put(session, 1, "k", b"1")), bool)
+        leader.flush()
         with pytest.raises((NoQuorum, Error)) as told:
-            await leader.propose(put(session, 1, "k", b"1"), 0.2)
+            await leader.get(Get("k"), 0.2)
         assert isinstance(told.value, DeadlineExceeded | NoQuorum)
         await until(lambda: leader.status().role is not RaftRole.LEADER, "it steps down")
         with pytest.raises(NoQuorum, match="none of a, b, c leads"):
             await leader.get(Get("k"), 1.0)
         cluster.cut.clear()
         leader = await cluster.leader()
-        await leader.propose(put(session, 1, "k", b"1"), 5.0)
+        await propose(leader, put(session, 1, "k", b"1"))
         assert values(await leader.get(Get("k"), 5.0)) == [b"1"], "once, whether or not it was carried out before"
 
 
@@ -255,22 +266,22 @@ async def _sessions(path: Path) -> None:
     async with running(path) as cluster:
         leader = await cluster.leader()
         kept, silent = await open_session(leader, 3.0), await open_session(leader, 3.0)
-        await leader.propose(put(kept, 1, "kept", b"", ephemeral=True), 5.0)
-        await leader.propose(put(silent, 1, "silent", b"", ephemeral=True), 5.0)
+        await propose(leader, put(kept, 1, "kept", b"", ephemeral=True))
+        await propose(leader, put(silent, 1, "silent", b"", ephemeral=True))
         for _ in range(5):
             await asyncio.sleep(1.0)
             assert leader.renew(kept)
         assert not leader.renew(silent)
-        assert [row.key for row in leader.get_local(Get("", prefix=True))[0]] == ["kept"]
-        told = await leader.propose(put(silent, 2, "silent", b""), 5.0)
+        assert [row.key for row in leader.machine.get(Get("", prefix=True))] == ["kept"]
+        told = await propose(leader, put(silent, 2, "silent", b""))
         assert isinstance(told, Failure)
         await leader.transfer(None, 5.0)
         await until(lambda: leader.status().role is not RaftRole.LEADER)
         assert not leader.renew(kept), "only the leader renews"
         leader = await cluster.leader()
         assert leader.renew(kept), "and the next one gives everybody the whole time again"
-        await leader.propose(CloseSession(kept), 5.0)
-        assert leader.get_local(Get("", prefix=True))[0] == ()
+        await propose(leader, CloseSession(kept))
+        assert leader.machine.get(Get("", prefix=True)) == ()
 
 
 def test_sessions_end_by_silence_and_what_is_ephemeral_of_them_goes(tmp_path: Path):
@@ -283,7 +294,7 @@ async def _newcomer(path: Path) -> None:
         leader = await cluster.leader()
         session = await open_session(leader, 600.0)
         for sequence in range(1, 300):
-            await leader.propose(put(session, sequence, "k", b"%d" % sequence), 5.0)
+            await propose(leader, put(session, sequence, "k", b"%d" % sequence))
         newcomer = cluster.members["d"] = Member(cluster, "d", Snapshot(LogIndex(0), Term(0)))
         await newcomer.start()
         voters = [NodeId(name) for name in "abcd"]
@@ -316,13 +327,13 @@ async def _bad_disk(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
         monkeypatch.setattr(storage, "write", fails)
         with pytest.raises(Error):
-            await leader.propose(put(session, 1, "k", b"1"), 5.0)
+            await propose(leader, put(session, 1, "k", b"1"))
         assert leader.status().role is RaftRole.STOPPED
         other = await cluster.leader()
         assert other is not leader
-        await other.propose(put(session, 1, "k", b"1"), 5.0)
+        await propose(other, put(session, 1, "k", b"1"))
         with pytest.raises(Error, match="has ended"):
-            await leader.propose(put(session, 2, "k", b"2"), 5.0)
+            await propose(leader, put(session, 2, "k", b"2"))
 
 
 def test_a_node_whose_disk_fails_stops_leading(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
@@ -334,7 +345,7 @@ async def _closing(path: Path) -> None:
     async with running(path, "a") as cluster:
         leader = await cluster.leader()
         session = await open_session(leader)
-        asked = asyncio.create_task(leader.propose(put(session, 1, "k", b"1"), 5.0))
+        asked = asyncio.create_task(propose(leader, put(session, 1, "k", b"1")))
         await asyncio.sleep(0)
         leader.close()
         with pytest.raises(Error, match="this node stopped"):

@@ -13,6 +13,6 @@ class FullDisk:
 
 def test_a_failed_snapshot_is_logged_and_does_not_stop_the_member(caplog):
     given, limits = [], MachineLimits()
-    StorageDriver(FullDisk(), Machine(limits), limits, given.append).execute(TakeSnapshot(7, 1, Configuration()))
+    StorageDriver(FullDisk(), Machine(limits), given.append).execute(TakeSnapshot(7, 1, Configuration()))
     assert given == [SnapshotFailed(7)]
     assert "no space left" in caplog.text
