@@ -23,7 +23,7 @@ from fdn.consensus.storage.versioned_values import Copy, CopyStorage, Forget
 from fdn.coordination.leaderless.crdt_driver import SPACE, EventualDriver
 from fdn.coordination.leaderless.crdts import CrdtKind, ObjectUpdate
 from fdn.coordination.leaderless.first_sync import FirstSync
-from fdn.coordination.leaderless.registers import RegisterNetwork, RegisterRequest, Registers
+from fdn.coordination.leaderless.registers import RegisterRequest, Registers
 from fdn.coordination.leaderless.replica_holders import KEY_PREFIX, ReplicaHolders
 from fdn.coordination.leaderless.replica_holders import SPACE as ROLLBACK_SPACE
 from fdn.coordination.leaderless.replica_rollback import ReplicaRollback
@@ -124,9 +124,10 @@ class LeaderlessPart(Part):
         self._obstacle = ""
         # The damage that the start has found in the storage, and the time until which `problems` reports it.
         self._loss, self._loss_shown_until = "", 0.0
-        cluster = RegisterNetwork(self._send_request, self._staying, self._confirm_requester)
         self.eventual = EventualDriver(control, settings, self._persist, loop, rng, wall)
-        self.registers = Registers(cluster, settings, self._persist, loop, rng, wall)
+        self.registers = Registers(
+            self._send_request, self._staying, self._confirm_requester, settings, self._persist, loop, rng, wall
+        )
         self._holders, self._rollback = self._recovery_from(())
         self._first_sync = FirstSync(self.eventual, control.send_request)
         self._has_seen_disk = False

@@ -10,7 +10,6 @@ import contextlib
 import heapq
 import random
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -26,7 +25,7 @@ from fdn.scopes.background import TaskSet, cancel_all, settle, start_task
 from fdn.settings import ReplicaSettings
 from fdn.topologies.anti_entropy.merkle_tree import digest_of
 
-__all__ = ("RegisterNetwork", "RegisterRequest", "Registers")
+__all__ = ("RegisterRequest", "Registers")
 
 _OWN_SPACE: Final = "own"  # the namespace on the disk; hints use `_HINT_SPACE_PREFIX` and their owner's name
 _HINT_SPACE_PREFIX: Final = "for "
@@ -61,11 +60,15 @@ class RegisterRequest(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     value: Any = None
     timeout_s: float = TIMEOUT_S
 
+    def __post_init__(self) -> None:
+        majority = len(self.replicas) // 2 + 1
+        self.r = self.r or majority
+        self.w = self.w or majority
+
     @property
     def is_linearizable(self) -> bool:
         """Whether every read quorum overlaps every write quorum."""
-        majority = len(self.replicas) // 2 + 1
-        return not self.sloppy and (self.r or majority) + (self.w or majority) > len(self.replicas)
+        return not self.sloppy and self.r + self.w > len(self.replicas)
 
 
 class _Load(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
@@ -86,41 +89,30 @@ class _Store(_Load, forbid_unknown_fields=True, kw_only=True):
     owner: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class RegisterNetwork:
-    """The access to the cluster that `Registers` needs.
-
-    Attributes:
-        send_request: Sends a system request to a member by name, which may be this node, with a timeout in seconds.
-        live_members: Returns the names of the live members that are not retiring.
-        confirm_requester: Returns when the running request was cancelled, or its client is known to wait for it.
-    """
-
-    send_request: Callable[[str, str, Any, float], Awaitable[Any]]
-    live_members: Callable[[], Iterable[str]]
-    confirm_requester: Callable[[], Awaitable[None]]
-
-
 class Registers:
     """Runs quorum reads and writes, and serves this node's replica. It belongs to the control plane's loop.
 
     Args:
-        cluster: Reaches the other members.
-        settings: The section `replicas`.
+        send_request: Sends a system request to a member by name, which may be this node, with a timeout in seconds.
+        live_members: Returns the names of the live members that are not retiring.
+        confirm_requester: Returns when the running request was cancelled, or its client is known to wait for it.
         persist: Persists a write. Returns a future of its completion.
-        wall: Returns the seconds since 1970.
     """
 
     def __init__(
         self,
-        cluster: RegisterNetwork,
+        send_request: Callable[[str, str, Any, float], Awaitable[Any]],
+        live_members: Callable[[], Iterable[str]],
+        confirm_requester: Callable[[], Awaitable[None]],
         settings: ReplicaSettings,
         persist: PersistWrite,
         loop: asyncio.AbstractEventLoop,
         rng: random.Random,
         wall: Callable[[], float],
     ) -> None:
-        self._cluster = cluster
+        self._send_request = send_request
+        self._live_members = live_members
+        self._confirm_requester = confirm_requester
         self._settings = settings
         self._persist = persist
         self._loop = loop
@@ -181,17 +173,17 @@ class Registers:
     async def first_id(self, name: str, replica: str, of: str) -> str:
         """Return the first node id that `replica` knows for the replica `of`; empty if it knows none."""
         fields = {"name": name, "key": "", "first_id_of": of}
-        return str(await self._cluster.send_request(replica, "fdn.quorum.load", fields, _ATTEMPT_S))
+        return str(await self._send_request(replica, "fdn.quorum.load", fields, _ATTEMPT_S))
 
     async def start_refill(self, replica: str, name: str, replicas: Collection[str]) -> None:
         """Read from a replica, which makes an empty one fetch the registers of the name."""
         fields = {"name": name, "key": "", "replicas": [*replicas]}
-        await self._cluster.send_request(replica, "fdn.quorum.load", fields, TIMEOUT_S)
+        await self._send_request(replica, "fdn.quorum.load", fields, TIMEOUT_S)
 
     async def fetch(self, name: str, replica: str) -> bool:
         """Fetch and store all registers of a name that another replica holds. Return whether it holds any."""
         fields = {"name": name, "key": "", "page": True}
-        while page := await self._cluster.send_request(replica, "fdn.quorum.load", fields, TIMEOUT_S):
+        while page := await self._send_request(replica, "fdn.quorum.load", fields, TIMEOUT_S):
             await asyncio.gather(*(self.store({"key": key, "stamp": stamp, "value": it}) for key, stamp, it in page))
             fields["key"] = page[-1][0]
         return bool(fields["key"])
@@ -246,9 +238,8 @@ class Registers:
         if len(request.replicas) > _REPLICAS_MAX:
             message = f"registers {request.name!r} have {len(request.replicas):,} replicas"
             raise BadRequest(message, hint=f"name at most {_REPLICAS_MAX:,}; three or five are usual")
-        majority = len(request.replicas) // 2 + 1
         try:
-            quorum = Quorum(request.replicas, request.r or majority, request.w or majority)
+            quorum = Quorum(request.replicas, request.r, request.w)
         except ValueError as error:
             raise BadRequest(f"registers {request.name!r}: {error}") from None
         if new is not None and new[0] is not None and len(new[0]) > self._settings.value_bytes_max:
@@ -273,7 +264,7 @@ class Registers:
 
     def _stand_ins(self, request: RegisterRequest) -> list[str]:
         """Return the stand-ins in an order that depends on the register, so that all nodes choose the same ones."""
-        spare = [name for name in self._cluster.live_members() if name not in request.replicas]
+        spare = [name for name in self._live_members() if name not in request.replicas]
         return sorted(spare, key=lambda name: digest_of(f"{request.name}/{request.key}/{name}".encode()))
 
     def _send_all(self, run: "_PendingQuorumOperation", steps: Sequence[ReplicaRequest]) -> None:
@@ -286,18 +277,16 @@ class Registers:
         fields = {"name": request.name, "key": f"{request.name}/{request.key}", "replicas": request.replicas}
         while not run.done.cancelled():
             if self._loop.time() > run.began_at + _ATTEMPT_S and not run.done.done():
-                await self._cluster.confirm_requester()  # a client that has left may have written a newer value
+                await self._confirm_requester()  # a client that has left may have written a newer value
             if run.done.cancelled() or self._loop.time() >= run.ends_at:
                 return
             timeout_s = min(_ATTEMPT_S, run.ends_at - self._loop.time())
             try:
                 if isinstance(step, LoadRegister):
-                    stamp, value = await self._cluster.send_request(step.node, "fdn.quorum.load", fields, timeout_s)
+                    stamp, value = await self._send_request(step.node, "fdn.quorum.load", fields, timeout_s)
                     self._send_all(run, operation.loaded(step, Register((stamp[0], stamp[1]), value)))
                 else:
-                    await self._cluster.send_request(
-                        step.node, "fdn.quorum.store", fields | _store_fields(step), timeout_s
-                    )
+                    await self._send_request(step.node, "fdn.quorum.store", fields | _store_fields(step), timeout_s)
                     operation.stored(step)
             except Conflict as error:
                 settle(run.done, error)
@@ -334,12 +323,12 @@ class Registers:
     async def _hand_over(self) -> None:
         while self._copies.hint_count:
             await asyncio.sleep(_HAND_OVER_S)
-            live = {*self._cluster.live_members()}
+            live = {*self._live_members()}
             for owner in sorted(live.intersection(self._copies.owners())):
                 with contextlib.suppress(Error):  # the next round retries
                     for key, register in self._copies.hints_for(owner):
                         fields = {"key": key, "stamp": register.stamp, "value": register.value}
-                        await self._cluster.send_request(owner, "fdn.quorum.store", fields, _ATTEMPT_S)
+                        await self._send_request(owner, "fdn.quorum.store", fields, _ATTEMPT_S)
                         if self._copies.drop_hint(owner, key, register.stamp):
                             self._persist(Forget(_space(owner), key.encode(), register.stamp))
 
@@ -363,8 +352,7 @@ class _PendingQuorumOperation:
         """Note that a replica has no disk, and fail the operation if the other replicas are too few."""
         self._diskless.add(replica)
         request = self.request
-        majority = len(request.replicas) // 2 + 1
-        if len(request.replicas) - len(self._diskless) < max(request.r or majority, request.w or majority):
+        if len(request.replicas) - len(self._diskless) < max(request.r, request.w):
             message = f"registers {request.name!r} have too few replicas with a disk: {refusal.message}"
             settle(
                 self.done, ConfigError(message, hint=refusal.hint, maybe_carried_out=self.operation.may_have_written)
@@ -375,7 +363,7 @@ class _PendingQuorumOperation:
         self._full.add(replica)
         request = self.request
         full = sorted(self._full.intersection(self.operation.missing))
-        if len(request.replicas) - len(full) < (request.w or len(request.replicas) // 2 + 1):
+        if len(request.replicas) - len(full) < request.w:
             message = f"{request.name}/{request.key}: no room on {', '.join(full)}: {self.errors[replica]}"
             settle(self.done, Overloaded(message, hint=_FULL_HINT, maybe_carried_out=self.operation.may_have_written))
 
