@@ -84,8 +84,3 @@ class Leases:
     def next_deadline(self) -> float | None:
         """Return when to call `expired` next, or None if nothing is scheduled. The time may be too early."""
         return self._heap[0][0] if self._heap else None
-
-    def remaining_s(self, number: LogIndex, now: float) -> float | None:
-        """Return the remaining seconds of a session's lease, for display; None if this node has no such lease."""
-        end = self._deadlines.get(number)
-        return None if end is None else max(0.0, end - now)

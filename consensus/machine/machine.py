@@ -130,6 +130,7 @@ class Machine:
     Attributes:
         index: The revision of the state: the index of the last applied entry, plus `skipped`.
         skipped: The number of revisions that restores have left out.
+        sessions: The open sessions. Callers must not modify them.
         history: The recent changes of keys.
         wait_queues: The wait queues of locks and similar primitives. Callers must not modify them.
     """
@@ -144,23 +145,13 @@ class Machine:
         self.index = LogIndex(0)
         self.skipped = 0
         self.history = History(changes_max)
-        self._limits = limits
+        self.limits = limits
         self._store = KeyValueStore(limits)
-        self._sessions = MachineSessions(limits)
+        self.sessions = MachineSessions(limits)
         self.wait_queues = ClaimTable(
             limits.lines_bytes_max, limits.value_bytes_max, limits.key_bytes_max, on_wait_queue
         )
         self._on_session = on_session
-
-    @property
-    def sessions(self) -> MachineSessions:
-        """The open sessions. Callers must not modify them."""
-        return self._sessions
-
-    @property
-    def limits(self) -> MachineLimits:
-        """The limits, which are equal on every member."""
-        return self._limits
 
     @property
     def size(self) -> int:
@@ -199,12 +190,12 @@ class Machine:
             case SessionCommand():
                 result, changes = self._apply_once(command)
             case OpenSession():
-                result = self._sessions.open(self.index, command)
+                result = self.sessions.open(self.index, command)
                 # A new session's number is this index. A refused or retried command has opened none.
-                if self.index in self._sessions:
+                if self.index in self.sessions:
                     self._on_session(self.index, command.ttl_s)
             case CloseSession(session=handle):
-                session = self._sessions.by_handle(handle)
+                session = self.sessions.by_handle(handle)
                 changes = self._end_sessions((session.number,), expired=False) if session is not None else []
             case ExpireSessions(sessions=sessions):
                 changes = self._end_sessions(sessions, expired=True)
@@ -222,12 +213,12 @@ class Machine:
         Later commands do not affect the snapshot, because key-value entries are replaced and never modified. Consume
         the chunks on another thread: a large state takes long. Cached results are stored and encoded in log order.
         """
-        head = _Head(_FORMAT, self.index, len(self._sessions), len(self._store), len(self.wait_queues))
+        head = _Head(_FORMAT, self.index, len(self.sessions), len(self._store), len(self.wait_queues))
         if self.wait_queues.has_reserve:
             head = _ReserveHead(**msgspec.structs.asdict(head), skipped=self.skipped, has_reserve=True)
         elif self.skipped:
             head = _RestoredHead(*msgspec.structs.astuple(head), self.skipped)  # type: ignore[call-arg]
-        packed = [_encode(head), *map(_encode, self._sessions), *map(_encode_wait_queue, self.wait_queues)]
+        packed = [_encode(head), *map(_encode, self.sessions), *map(_encode_wait_queue, self.wait_queues)]
         return _chunks(packed, self._store.dump())
 
     def load(self, chunks: Iterable[bytes]) -> None:
@@ -236,11 +227,11 @@ class Machine:
         Raises:
             RemoteProtocolError: The snapshot is malformed, or has a format that this version does not know.
         """
-        self.install(read_state(chunks, self._limits))
+        self.install(read_state(chunks, self.limits))
 
     def install(self, state: MachineState) -> None:
         """Replace the state in one step with the result of `read_state`."""
-        self._sessions.load(state.sessions)
+        self.sessions.load(state.sessions)
         self.wait_queues.load(state.wait_queues)
         self.wait_queues.has_reserve = state.has_reserve
         self._store = state.store
@@ -249,17 +240,17 @@ class Machine:
 
     def _apply_once(self, command: SessionCommand) -> tuple[Result, list[KeyChange]]:
         """Apply a session's request and cache its result. A duplicate gets the cached result."""
-        session, early_result = self._sessions.admit(command)
+        session, early_result = self.sessions.admit(command)
         if session is None:
             return early_result, []
         result, changes = self._apply_operation(command.operation, session.number)
-        self._sessions.cache_result(session, command.sequence, result)
+        self.sessions.cache_result(session, command.sequence, result)
         return result, changes
 
     def _apply_operation(self, operation: Operation, session: LogIndex) -> tuple[Result, list[KeyChange]]:
         try:
             if isinstance(operation, AddClaim) and operation.session:
-                owner = self._sessions.by_handle(operation.session)
+                owner = self.sessions.by_handle(operation.session)
                 if owner is None:
                     return Failure(FailureCode.FENCED, "the session of the claim has ended, or never existed"), []
                 # The request names the owner by its secret handle, but the claim table stores public session numbers.
@@ -292,7 +283,7 @@ class Machine:
 
     def _end_sessions(self, sessions: Iterable[LogIndex], *, expired: bool) -> list[KeyChange]:
         """End several sessions in one step, so that no lock passes from one of them to another."""
-        ended = [session for number in sessions if (session := self._sessions.close(number)) is not None]
+        ended = [session for number in sessions if (session := self.sessions.close(number)) is not None]
         changes: list[KeyChange] = []
         for session in ended:
             self._on_session(session.number, None)
@@ -302,7 +293,7 @@ class Machine:
             # The lock delay: their locks pass to a placeholder session, which nobody can renew. The leader expires it
             # like any other session.
             longest = max(session.delay_s for session in delayed)
-            self._sessions.open_placeholder(self.index, delayed[0].owner, longest)
+            self.sessions.open_placeholder(self.index, delayed[0].owner, longest)
             self._on_session(self.index, longest)
         # `self.index` is the placeholder session's number; 0 releases the claims at once.
         successors: dict[int, int] = {session.number: self.index if session in delayed else 0 for session in ended}

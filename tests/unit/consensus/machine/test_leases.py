@@ -25,8 +25,7 @@ def test_a_renewed_session_continues():
     assert leases.renew(B, 102.0)
     assert leases.expired(104.0) == ()
     assert leases.expired(105.0) == (B,)
-    assert leases.remaining_s(A, 105.0) == 5.0
-    assert leases.remaining_s(LogIndex(77), 105.0) is None
+    assert (leases.expired(109.9), leases.expired(110.0)) == ((), (A,))
 
 
 def test_a_session_whose_expiry_is_in_flight_is_not_renewed():
@@ -59,7 +58,7 @@ def test_a_new_leader_gives_everybody_the_whole_time():
 def test_a_clock_does_not_shorten_what_was_given():
     leases = leading()
     leases.renew(A, 90.0)
-    assert leases.remaining_s(A, 100.0) == 10.0
+    assert (leases.expired(109.9), leases.expired(110.0)) == ((B,), (A,))
 
 
 def test_sessions_that_come_and_go():

@@ -51,6 +51,4 @@ def test_the_owner_gives_up_before_the_leader_does(delay_s: float):
     for sent_at in (3.0, 6.0):
         assert leases.renew(LogIndex(1), sent_at + delay_s)
         lease = lease.renewed(sent_at, sent_at + 2 * delay_s)
-    left = leases.remaining_s(LogIndex(1), 9.0)
-    assert left is not None
-    assert lease.left_s(9.0) < left
+    assert leases.expired(9.0 + lease.left_s(9.0)) == ()
