@@ -25,9 +25,8 @@ from fdn.coordination.job_queue.dead_letter_queue import (
     describe_possible_duplicate,
     valid_tries,
 )
-from fdn.coordination.job_queue.drop_guard import DropGuard
 from fdn.coordination.job_queue.item_batch import ItemBatch
-from fdn.coordination.locks.claim_ticket import ClaimSpec
+from fdn.coordination.locks.claim_ticket import ClaimSpec, ClaimTicket
 from fdn.coordination.locks.claimable import Claimable
 from fdn.coordination.locks.claims import ClaimService, Hold
 from fdn.coordination.locks.lease import LeaseState
@@ -49,6 +48,17 @@ _log = logging.getLogger(__name__)
 _IDLE_S: Final = 3600.0  # after this time, an idle worker leaves the wait queue and joins it again
 # The backoff of a worker after an error, and the poll interval of `acquire` on a draining node.
 _RETRY_S: Final = 0.2
+
+
+class _DropGuard:
+    """Returns an item that was dropped without a release. Only its `Hold` refers to it, so both are freed together."""
+
+    def __init__(self, ticket: ClaimTicket) -> None:
+        self._ticket = ticket
+
+    def __del__(self) -> None:
+        if not self._ticket.is_released:
+            self._ticket.release_from_finalizer()
 
 
 class Queue(Claimable):
@@ -207,7 +217,7 @@ class Queue(Claimable):
 
     async def _acquire(self, spec: ClaimSpec, timeout: float | None) -> Hold | None:
         if (hold := await super()._acquire(spec, timeout)) is not None:
-            hold._drop_guard = DropGuard(hold._ticket)
+            hold._drop_guard = _DropGuard(hold._ticket)
         return hold
 
     async def _end(self, holds: Sequence[Hold], error: BaseException | None) -> None:

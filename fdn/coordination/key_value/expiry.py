@@ -34,6 +34,7 @@ from fdn.coordination.key_value.kv_validation import EXPIRY_PREFIX, is_permanent
 from fdn.coordination.requests.messages import ConsensusReply
 from fdn.coordination.requests.requester import Requester
 from fdn.errors import Denied, Error
+from fdn.scopes.background import cancel
 from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
@@ -165,8 +166,7 @@ class ExpirySweeper:
         """Stop deleting keys."""
         self._is_busy = True
         self._due.clear()
-        if self._timer is not None:
-            self._timer.cancel()
+        cancel(self._timer)
 
     def on_applied(self) -> None:
         """Update the schedule from the expiry records that have changed."""
@@ -232,8 +232,7 @@ class ExpirySweeper:
             return
         at = self._heap[0][0] + delay_s
         if at < (math.inf if self._timer is None else self._timer.when()):
-            if self._timer is not None:
-                self._timer.cancel()
+            cancel(self._timer)
             self._timer = self._loop.call_at(at, self._sweep)
 
     def _sweep(self) -> None:

@@ -47,6 +47,7 @@ from fdn.coordination.requests.errors import stopped_in_flight_error
 from fdn.coordination.requests.messages import OTHER_HISTORY, ConsensusReply, ConsensusRequest, ConsensusRequestKind
 from fdn.coordination.requests.session import SessionRequests
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, NoQuorum, NotLeader, Overloaded, from_wire
+from fdn.scopes.background import cancel
 from fdn.system_requests.reason_codes import reason_of
 from fdn.values.entropy import random_bits
 from fdn.values.request_ids import request_id_counter
@@ -440,9 +441,7 @@ class Requester:
             await ended.wait()
         self._closed = True
         self._take_over()
-        for timer in (self._timer, self._renewal):
-            if timer is not None:
-                timer.cancel()
+        cancel(self._timer, self._renewal)
         for done in [*(pending.done for pending in self._in_flight.values()), *(done for _, _, done in self._backlog)]:
             done(stopped_in_flight_error())
         self._in_flight.clear()
@@ -492,8 +491,7 @@ class Requester:
         due = max(due, self._loop.time() + _CHECK_S * self._slowness())
         if self._closed or (self._timer is not None and self._timer.when() <= due):
             return
-        if self._timer is not None:
-            self._timer.cancel()
+        cancel(self._timer)
         self._timer = self._loop.call_at(due, self._check)
 
     def _check(self) -> None:
@@ -616,8 +614,7 @@ class Requester:
         if self.session is session:
             _log.warning("the session of this node has ended: it was not renewed for %g s", self._ttl_s)
             self.session = None
-            if self._renewal is not None:
-                self._renewal.cancel()
+            cancel(self._renewal)
 
 
 def new_handle() -> int:

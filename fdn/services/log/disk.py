@@ -19,6 +19,7 @@ from typing import Any, Final, NoReturn, TypeVar, TypeVarTuple
 
 from fdn.consensus.storage.database import is_damage
 from fdn.errors import Corrupt, Error, Unreachable
+from fdn.scopes.background import cancel
 from fdn.services.log.incidents import read_incidents
 from fdn.services.log.records import Incident, LogMetadata
 from fdn.services.log.replication import LogWrite
@@ -212,9 +213,7 @@ class StreamDisk:
     def _submit_last(self) -> None:
         self._is_closed = True
         self._submitted.set()
-        for timer in (self._retry, self._watchdog):
-            if timer is not None:
-                timer.cancel()
+        cancel(self._retry, self._watchdog)
         writes = [write for write, _ in self._waiting]
         if writes:  # skipped after a failed write, because they would leave a gap
             self._post(lambda: None if self._failure else self._write(writes))

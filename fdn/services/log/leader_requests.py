@@ -30,6 +30,7 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import Error, NotLeader, from_wire, may_have_run
+from fdn.scopes.background import cancel
 from fdn.services.log.long_polls import RENEW, RENEW_S
 from fdn.services.log.messages import LeaderRequest
 from fdn.values.backoff import Backoff
@@ -219,8 +220,7 @@ class LeaderRequests:
 
     def close(self, error: Callable[[], Error]) -> None:
         """Fail all requests, and stop the timers."""
-        for timer in filter(None, (self._timer, self._renewing)):
-            timer.cancel()
+        cancel(self._timer, self._renewing)
         self._ticks_at = -math.inf
         for log in list(self._windows):
             self.fail(log, error)
@@ -266,8 +266,7 @@ class LeaderRequests:
     def _renew_within(self, seconds: float) -> None:
         at = self._loop.time() + seconds
         if self._ticks_at > -math.inf and (self._renewing is None or at < self._renewing.when()):
-            if self._renewing is not None:
-                self._renewing.cancel()
+            cancel(self._renewing)
             self._renewing = self._loop.call_at(at, self._renew, context=contextvars.Context())
 
     def _renew(self) -> None:
@@ -306,8 +305,7 @@ class LeaderRequests:
     def _tick_by(self, time: float) -> None:
         """Make sure that `_tick` runs at the loop time `time`, or earlier."""
         if time < self._ticks_at:
-            if self._timer is not None:
-                self._timer.cancel()
+            cancel(self._timer)
             self._timer = self._loop.call_at(time, self._tick)
             self._ticks_at = time
 

@@ -516,11 +516,8 @@ class StreamStore:
         """Return a log, and the index of its last batch up to `index_max`."""
         return self._logs.get(uid, _NO_LOG), int(min(self._tips.get(uid, 0), index_max))
 
-    def _items(self, log: LogRecord) -> dict[str, bytes]:
-        return dict(self._db.execute("SELECT key, value FROM state WHERE slot = ?", (log.slot,)))
-
     def _state(self, log: LogRecord) -> dict[str, bytes]:
-        state = self._items(log)
+        state = dict(self._db.execute("SELECT key, value FROM state WHERE slot = ?", (log.slot,)))
         if state_digest(state.items()) != log.digest:
             raise Corrupt(f"the state of stream {log.name} fails its checksum")
         return state

@@ -20,7 +20,6 @@ from fdn.scopes.background import cancel
 from fdn.services.log.disk import StoreFault
 from fdn.services.log.placement import ReplicaHealth
 from fdn.services.log.records import node_of
-from fdn.services.log.replaced_voters import ReplacedVoters
 from fdn.services.log.replica_driver import ReplicaDriver
 from fdn.services.log.settings import StreamingSettings
 
@@ -49,6 +48,24 @@ class StoreRecord(msgspec.Struct, array_like=True, frozen=True):
         return _encode(self if self.plan else msgspec.structs.astuple(self)[:-1])
 
 
+class _ReplacedVoters:
+    """Finds the dead members whose votes have gone to other members, so that their replicas can follow."""
+
+    def __init__(self) -> None:
+        self._voters: frozenset[str] = frozenset()
+        self._last_seen_among: dict[str, frozenset[str]] = {}  # by voter, all voters when it was last seen alive
+
+    def among(self, unfit: Collection[str], view: View) -> set[str]:
+        """Take in a view, and return the ids in `unfit` whose nodes are dead and have been replaced as voters."""
+        alive = {node: it.raft_status for node, it in view.members.items() if it.status == "alive"}
+        if leaders := [it for it in alive.values() if it is not None and it.role == "leader"]:
+            self._voters = frozenset(max(leaders, key=lambda it: it.term).voters)
+        absent = {node: it for node, it in self._last_seen_among.items() if node in unfit and node not in alive}
+        self._last_seen_among = absent | {node: self._voters for node in self._voters if node in alive}
+        dead = (node for node in absent if node not in view.members or view.members[node].status == "dead")
+        return {node for node in dead if node not in self._voters and self._voters - absent[node]}
+
+
 class StoreHealthTracker:
     """Derives `ReplicaHealth`, and remembers what gossip does not show: for how long each replica has been unfit.
 
@@ -75,7 +92,7 @@ class StoreHealthTracker:
         self._on_due = on_due
         self._on_slow_changed = on_slow_changed
         self._unfit_since: dict[str, float] = {}  # loop times, for the replicas of this node's logs
-        self._replaced_voters = ReplacedVoters()
+        self._replaced_voters = _ReplacedVoters()
         self._repair_timer: asyncio.TimerHandle | None = None
         self._slow_timer: asyncio.TimerHandle | None = None
 
@@ -124,8 +141,7 @@ class StoreHealthTracker:
         latency.is_large_cluster = self._is_large_cluster()
         if self._loop.time() >= latency.written_at + _SLOW_EXPIRY_S:
             latency.reset_streak()
-        if self._slow_timer is not None:
-            self._slow_timer.cancel()
+        cancel(self._slow_timer)
         if is_slow := latency.is_slower_than_peers((it.metadata for it in driver.replicas.values()), peaks):
             self._slow_timer = self._loop.call_at(latency.written_at + _SLOW_EXPIRY_S + _TIMER_MARGIN_S, self._on_due)
         if is_slow != self.is_slow:
@@ -137,8 +153,7 @@ class StoreHealthTracker:
         now, after_s = self._loop.time(), self._settings.repair_after_s
         listed = set().union(*{replica.metadata.copies for replica in driver.replicas.values()}) if driver else set()
         self._unfit_since = {replica: self._unfit_since.get(replica, now) for replica in listed - fit}
-        if self._repair_timer is not None:
-            self._repair_timer.cancel()
+        cancel(self._repair_timer)
         if coming := [since + after_s for since in self._unfit_since.values() if since + after_s > now]:
             self._repair_timer = self._loop.call_at(min(coming) + _TIMER_MARGIN_S, self._on_due)
         return frozenset(replica for replica, since in self._unfit_since.items() if since + after_s <= now)
