@@ -10,7 +10,7 @@ import contextlib
 import itertools
 import logging
 import zlib
-from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from collections.abc import Awaitable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
@@ -91,7 +91,6 @@ class StreamsPart(LogsPart[StreamLeader]):
     """Connects the publishers' queues and the streams' logs, on the user's loop.
 
     Attributes:
-        on_change: Callbacks that get the name of a stream whose metadata record has changed.
         narrowed: The metadata records that list withdrawn subjects, by name.
     """
 
@@ -103,7 +102,6 @@ class StreamsPart(LogsPart[StreamLeader]):
         super().__init__(kernel, declared)
         self.stream_of, self.subjects = self.catalog.stream_of, self.catalog.subjects
         self.overlapping = self.catalog.overlapping
-        self.on_change: list[Callable[[str], None]] = []
         self.narrowed: dict[str, LogMetadata] = {}
         self._gate = kernel.events.gate
         # Awaiting `settled` waits until this node knows every stream that a member knows.
@@ -316,8 +314,6 @@ class StreamsPart(LogsPart[StreamLeader]):
             if (queue := self._publish_queues.pop(metadata.name, None)) is not None:
                 queue.close(no_such_stream(metadata.name))
             self._requests.fail(metadata.name, lambda: no_such_stream(metadata.name))
-        for callback in self.on_change:
-            self._loop.call_soon(callback, metadata.name)
 
     def on_view(self, view: View) -> None:
         super().on_view(view)
