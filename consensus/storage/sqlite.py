@@ -267,9 +267,8 @@ class SqliteStorage:
         with path.open("r+b", buffering=0) as log:
             try:
                 log.seek(size)
-                log.write(
-                    bytes(_WAL_PREALLOCATED_BYTES - size)
-                )  # may be partial on a nearly full disk; commits then extend the file
+                # The write may be partial on a nearly full disk. Commits then extend the file.
+                log.write(bytes(_WAL_PREALLOCATED_BYTES - size))
             except OSError as error:
                 if error.errno not in _NO_SPACE:
                     raise
