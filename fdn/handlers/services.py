@@ -19,6 +19,7 @@ import functools
 import inspect
 import logging
 import re
+import types
 from collections.abc import Callable, Collection, Coroutine
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -154,11 +155,14 @@ class Method:
         self.idempotent = is_idempotent(function)
         note_stream_decorators(function)
         # fdn's own services ignore unknown arguments, because newer peers may add some.
-        self.signature: Signature = (
-            signature_of(target, function, strict=False, may_note=service.may_note, selects=service.system)
-            if relay is None
-            else _relayed_signature()
-        )
+        if relay is not None:
+            self.signature: Signature = _relayed_signature()
+        elif service.system and service.may_note is always_note and inspect.ismethod(function):
+            self.signature = _system_signature(target, function.__func__)
+        else:
+            self.signature = signature_of(
+                target, function, strict=False, may_note=service.may_note, selects=service.system
+            )
         # `is_plain` means a plain `def`. The attribute `plain` below means something else: see the class docstring.
         is_plain = not (is_async_handler(function) or inspect.isasyncgenfunction(inspect.unwrap(underlying)))
         self.executor = service.executor if is_plain else None
@@ -345,6 +349,14 @@ async def _placeholder(body: object) -> None:
 def _relayed_signature() -> Signature:
     """Return the signature of all relayed methods, which decode nothing. A node may have thousands."""
     return signature_of("relayed", _placeholder, strict=False, may_note=always_note)
+
+
+@functools.cache
+def _system_signature(target: str, method: Callable[..., Any]) -> Signature:
+    """Return the signature of an unbound method of fdn's own services. All nodes of a process share its decoders."""
+    signature = signature_of(target, types.MethodType(method, object), strict=False, selects=True)
+    signature.decoder_of = functools.cache(signature.decoder_of)
+    return signature
 
 
 def _thread_executor(runner: Runner, name: str, count: int) -> "FunctionExecutor":
