@@ -104,7 +104,6 @@ class PartitionHealer:
         me: This node's id. A seed that turns out to be this node is never dialled again.
         seeds: Endpoints to join through.
         channel: The channel on which members are dialled. Seeds are endpoints of this channel.
-        settings: Intervals and limits.
         rng: For the jitter.
     """
 

@@ -236,9 +236,7 @@ class Records:
     """One node's replica of all records.
 
     Args:
-        me: This node's id.
         generation: This node's boot generation: the first component of its versions.
-        settings: Limits and intervals.
         rng: For the choice of peers and the jitter.
         is_starved: Returns whether the machine is short of processor time. Records are then forwarded in fewer batches.
     """

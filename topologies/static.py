@@ -21,7 +21,6 @@ class StaticOverlay:
     """An `Overlay` that links the configured pairs.
 
     Args:
-        me: This node's id.
         name: This node's name, as the pairs spell it.
         pairs: Names of members that are to be neighbours, in either order.
     """

@@ -70,7 +70,6 @@ class Intake:
 
         Args:
             source: The routing id; empty on a dialled connection.
-            frame: The batch frame.
             attachments: The frames that follow the batch frame.
             key: The peer's public key.
             halved_from: A chunk message with at least this many attachments costs `group_credit`. 0 means that none

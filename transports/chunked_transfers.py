@@ -139,7 +139,6 @@ class TransferScheduler:
         queued_bytes: The bytes that have not left.
         queued_reply_bytes: The part of `queued_bytes` that belongs to credit-exempt messages, such as replies.
         expired: The number of transfers whose deadline passed.
-        next_id: The id of the next transfer.
         order: The per-key queues of the transfers, and of the small messages behind them.
     """
 

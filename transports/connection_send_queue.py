@@ -256,7 +256,6 @@ class SendQueue(SendQueueDrain):
             self._begin_pass(may_be_lone=True)
 
     def close(self, linger_s: float = 0.0) -> None:
-        """See `Connection.close`."""
         if linger_s > 0:
             self._release_replies(bytes_max=0)
         super().close(linger_s)
@@ -266,12 +265,10 @@ class SendQueue(SendQueueDrain):
         return False
 
     def use_payload_forms(self) -> None:
-        """See `Connection.use_payload_forms`."""
         self._is_plain = False
         self._sends_runs = self._batch_bytes_max < RUN_BYTES_MAX
 
     def withdraw(self, kinds: Collection[int], message_id: int) -> None:
-        """See `Connection.withdraw`."""
         if self._bulk is None:
             return
         if (transfer := self._bulk.find(kinds, message_id)) is not None:
@@ -284,26 +281,21 @@ class SendQueue(SendQueueDrain):
 
     @property
     def round_trip_s(self) -> float:
-        """See `Connection.round_trip_s`."""
         return 0.0
 
     @property
     def is_transmitting(self) -> bool:
-        """See `Connection.is_transmitting`."""
         return False
 
     def departure_times(self, kind: int) -> dict[int, float]:
-        """See `Connection.departure_times`."""
         return self._transfers.departure_times(kind)
 
     def supersede_transfers(self, is_stale: Callable[[Envelope], bool]) -> None:
-        """See `Connection.supersede_transfers`."""
         for transfer in self._transfers.pending:
             if is_stale(transfer.envelope):
                 self._supersede(transfer)
 
     def drop_queued(self, reason: str) -> None:
-        """See `Connection.drop_queued`."""
         for envelope in self._unsent():
             self._counts.dropped += len(envelope.body) if type(envelope.body) is list else 1
             self.on_dropped(envelope, reason)
@@ -325,7 +317,6 @@ class SendQueue(SendQueueDrain):
             self._continue_sending()
 
     def on_refused(self, transfer_id: int) -> Envelope | None:
-        """See `Connection.on_refused`."""
         transfer = self._transfers.by_id(transfer_id)
         if transfer is None:
             message = self._transfers.ended(transfer_id)

@@ -45,7 +45,6 @@ class Leasable:
         return self._leased is not None and self._leased() is not None
 
     def lease(self) -> BufferLease:
-        """Return a new lease."""
         memory = None if self._leased is None else self._leased()
         if memory is None:
             memory = memoryview(self)  # type: ignore[arg-type]

@@ -112,7 +112,6 @@ class MemoryListener:
 
     @property
     def endpoint(self) -> str:
-        """See `Listener.endpoint`."""
         return self._endpoint
 
     def send(self, source: bytes, envelope: Envelope, takes_chunks: bool = False) -> bool:
@@ -126,12 +125,10 @@ class MemoryListener:
         return outcome is SendOutcome.SENT
 
     def flush(self, source: bytes) -> None:
-        """See `Listener.flush`."""
         self._sender.flush(source)
 
     @property
     def gone(self) -> bool:
-        """See `Listener.gone`."""
         return self._gone
 
     def admit(self, source: bytes) -> None:
@@ -141,7 +138,6 @@ class MemoryListener:
         """Do nothing, because memory has no thin link."""
 
     def loses_packets(self, source: bytes) -> bool:
-        """See `Listener.loses_packets`."""
         return (link := self.links.get(source)) is not None and link.cable.loses_packets
 
     def release_replies(self, source: bytes) -> None:
@@ -154,7 +150,6 @@ class MemoryListener:
         """See `Listener.count_unexpected`."""
 
     def stats(self) -> ListenerStats:
-        """See `Listener.stats`."""
         intake = self._intake
         return ListenerStats(
             batches_received=intake.batches,
@@ -166,7 +161,6 @@ class MemoryListener:
         )
 
     def close(self) -> None:
-        """See `Listener.close`."""
         if not self.open:
             return
         self._sender.close()
@@ -244,7 +238,6 @@ class MemoryConnection(SendQueue):
 
     @property
     def endpoint(self) -> str:
-        """See `Connection.endpoint`."""
         return self._endpoint
 
     @property
@@ -254,18 +247,15 @@ class MemoryConnection(SendQueue):
 
     @property
     def round_trip_s(self) -> float:
-        """See `Connection.round_trip_s`."""
         return 0.0 if self._listener is None else 2 * self.cable.up.delay_s
 
     @property
     def is_host_silent(self) -> bool:
-        """See `Connection.is_host_silent`."""
         network, ours = self._transport.network, self._transport
         theirs = network.owner(self._endpoint) if self._listener is None else self._listener.transport
         return theirs is not None and (network.drops_packets(ours, theirs) or network.drops_packets(theirs, ours))
 
     def stats(self) -> ConnectionStats:
-        """See `Connection.stats`."""
         return self._stats(self._intake)
 
     def on_frame(self, frame: bytes, attachments: Sequence[memoryview] = ()) -> None:
@@ -368,10 +358,8 @@ class MemoryTransport:
     """See `fdn.transports.transport.Transport`.
 
     Args:
-        network: The simulated network that the transport joins.
         loop: The loop on whose thread every call and callback runs. Any asyncio loop works, also one with a virtual
             clock.
-        limits: The limits, as for the ZeroMQ transport.
         keys: If given, only a peer with an authorised key can connect.
         host: The simulated machine that the transport runs on.
     """
@@ -423,7 +411,6 @@ class MemoryTransport:
         return connection
 
     async def close(self) -> None:
-        """See `Transport.close`."""
         self._closed = True
         for listener in list(self.listeners):
             listener.close()

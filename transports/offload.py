@@ -89,7 +89,6 @@ class OnDemandExecutor(concurrent.futures.Executor):
     """An executor without idle threads. It needs no shutdown, and starts empty in a forked child.
 
     Args:
-        name: Name of the threads.
         threads_max: Number of jobs that run at once. Further jobs wait.
         daemon: Whether the process may exit while a job runs.
     """

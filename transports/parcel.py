@@ -85,7 +85,6 @@ class Parcel:
 
     @classmethod
     def of_buffer(cls, buffer: Buffer) -> "Parcel":
-        """Return a parcel that consists of one buffer."""
         return cls(_ONE_BUFFER, [buffer])
 
     @classmethod

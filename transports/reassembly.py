@@ -110,7 +110,6 @@ class BufferPool:
 
     @property
     def pooled_bytes(self) -> int:
-        """The bytes of the pooled buffers."""
         return sum(map(len, self._buffers))
 
 
@@ -196,7 +195,6 @@ class Reassembly:
         """Process one CHUNK. Return the message that it completes, the refusal of its transfer, or None.
 
         Args:
-            transfer: The id of the transfer.
             body: A chunk, whose data is the one attachment, or the end of the transfer.
         """
         if type(body) is Parcel:

@@ -199,7 +199,6 @@ class Cable:
     """One simulated connection. Construct it while holding the network's lock.
 
     Args:
-        network: The network.
         dialler: The end that has dialled.
         listener: The end that listens.
         silence_timeout_s: The seconds of silence after which the dialler resets the connection.

@@ -18,9 +18,7 @@ class StallAwareTimeout:
     """One timeout, which starts at construction.
 
     Args:
-        loop: The event loop that runs the checks.
         seconds: The duration, on a loop that is not stalled.
-        on_timeout: Called once when the timeout expires.
     """
 
     __slots__ = ("_checks_left", "_interval_s", "_loop", "_on_timeout", "_timer")

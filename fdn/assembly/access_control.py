@@ -136,9 +136,7 @@ class AccessControl:
         Changes come from the local file and from the cluster. Call this method on the control plane's loop.
 
         Args:
-            control: The control plane whose requests are checked.
             consensus: The node's access to the Raft group, which stores the cluster's authorised set.
-            loop: The control plane's loop.
             on_changed: Called on the user's loop when a new authorised set is in force.
 
         Returns:

@@ -98,7 +98,6 @@ class Assembly:
     """The base class of `fdn.Node` that holds the kernel. Nothing runs until `_assemble` has built it.
 
     Args:
-        settings: The node's settings.
         interceptors: Middleware around every send and every handler, outermost first.
         observer: Sees every message begin and end.
         inline: Whether the control plane runs on the user's loop instead of its own thread.
@@ -194,7 +193,6 @@ class Assembly:
         """Build the kernel's components, from the lowest layer upwards.
 
         Args:
-            node_identity: The identity under which the node runs.
             stop_soon: Called on the control plane's loop when `fdn leave` requests a stop.
         """
         from fdn.messages.record_acks import FLUSHED, KNOWS, RecordAcks

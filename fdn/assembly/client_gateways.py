@@ -177,7 +177,6 @@ class ClientGateways:
             await self.handover.arrived()
 
     async def close_probe(self) -> None:
-        """Stop probing the clients."""
         self.probe.close()
 
     async def _call_all(self, session: Session, envelope: Envelope, sender: StreamSender, timeout_s: float) -> None:

@@ -226,7 +226,6 @@ class ProgramRelay:
             cork(connection.outer)
 
     def close(self) -> None:
-        """Close all connections."""
         self.stop_connecting()
         while self._connections:
             self._connections.pop().close()

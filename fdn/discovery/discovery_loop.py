@@ -43,11 +43,8 @@ class DiscoveryLoop:
     """Polls all discovery sources of one node. It runs on the control plane's loop.
 
     Args:
-        settings: All settings of the node.
         endpoints: This node's advertised endpoints, by channel.
         control: Gets the addresses found.
-        loop: The control plane's loop.
-        seed: The random seed.
 
     Raises:
         ConfigError: A source needs a library that is not installed.

@@ -84,7 +84,6 @@ class MulticastDiscovery(asyncio.DatagramProtocol):
     # -- asyncio callbacks
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-        """Handle a received announcement."""
         if self._source.is_loopback_only and not ipaddress.ip_address(addr[0]).is_loopback:
             self._rejected_count += 1
             return

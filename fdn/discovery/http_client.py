@@ -29,7 +29,6 @@ class HttpResponse:
     """One HTTP response.
 
     Attributes:
-        status: The status code.
         headers: The headers, with case-insensitive names.
         body: The whole body; empty if it is streamed.
     """
@@ -97,9 +96,6 @@ class DiscoveryHttpClient:
         """Send a request, and yield the response with an iterator of its lines. An error response has its body read.
 
         Args:
-            path: The URL path.
-            query: The query parameters.
-            headers: The request headers.
             body: The body of a POST; None for a GET.
             silence_s: Seconds without a line after which the connection counts as dead.
 

@@ -38,7 +38,6 @@ class DiscoveryContext:
     """The properties of the searching node that a strategy may use.
 
     Attributes:
-        cluster: The name of the cluster.
         endpoint: This node's advertised endpoint; empty for a process that only looks up nodes.
         rng: For jitter.
     """

@@ -85,7 +85,6 @@ class Authorized:
 
     Attributes:
         revision: The revision of the last cluster-agreed set from which this set derives; 0 if there was none.
-        rules: The access rules.
         unpushed: The revocations since that revision. The set no longer obeys one that an operator has taken back.
         expiring: The entries that have an expiry.
         refused: One message for each refused line of the parsed text.
@@ -131,7 +130,6 @@ class Authorized:
         rule that can match nothing, and each comment that is not UTF-8.
 
         Args:
-            text: The content of the file.
             strict: Whether any unreadable line refuses the whole text.
 
         Raises:
@@ -244,7 +242,6 @@ class Authorized:
         return self._by_key.get(key)
 
     def entries_of(self, name: str) -> tuple[AuthorizedKey, ...]:
-        """Return all entries of one name."""
         return tuple(self._by_name.get(name, ()))
 
     def node_keys(self, now: float) -> tuple[bytes, ...]:

@@ -70,10 +70,8 @@ class AuthorizedSetReplicator:
 
     Args:
         keyring: Adopts each agreed set.
-        store: The key-value store.
         is_bootstrapped: Returns whether the Raft group has been bootstrapped.
         members: Returns the members, by node id.
-        loop: The control plane's loop.
         on_changed: Called when a different set comes into force.
         send: Sends a system request to a member, given its id, the request, the payload and a timeout. Without it, no
             member's set is read.
@@ -188,7 +186,6 @@ class AuthorizedSetReplicator:
                     await self._adopt(stored)
 
     def others_alive(self) -> list["Member"]:
-        """Return the other members that are alive."""
         return [it for it in self._members().values() if it.status == "alive" and not it.me]
 
     def problems(self) -> Iterator[Problem]:

@@ -203,8 +203,6 @@ class KeyFolder:
         """Authorise a new key, write its key file, and return the file's path.
 
         Args:
-            entry: The new public key.
-            secret: The new secret key.
             is_rotation: Whether this is a rotation. The owner's existing keys stay authorised, and the new key takes
                 their role.
             keeps_expiry: Whether a rotated key takes the expiry of the owner's newest key.

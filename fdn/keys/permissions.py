@@ -45,7 +45,6 @@ class Permissions:
         Args:
             peer: The peer's id, which begins with the name of its key.
             act: See `fdn.keys.rules.ACTS`.
-            what: The subject of the act.
         """
         denied = self._unrecorded_denial(peer, act, what)
         return None if denied is None else self._record(peer, denied)

@@ -81,7 +81,6 @@ async def with_retries(
         backoff: The delay between two attempts: a `Backoff`, fixed seconds, or a function from the error to seconds.
         when: Returns whether to retry after an error.
         limit_s: No attempt begins later than this. The limit does not interrupt an attempt.
-        tries_max: The maximum number of attempts.
         on_retry: Called with each error that will be retried, before the delay.
         is_read: Whether the attempt changes nothing, so that no error is marked with `may_have_run`.
         clock: A handle passes its port. The default is the running event loop.

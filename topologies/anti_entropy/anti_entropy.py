@@ -67,7 +67,6 @@ class AntiEntropy:
     """One replica: a map of versioned entries that repairs itself from its peers.
 
     Args:
-        settings: Intervals and limits.
         rng: Seeded by the driver; the only source of randomness.
 
     Attributes:
@@ -131,7 +130,6 @@ class AntiEntropy:
         )
 
     def get(self, key: bytes) -> VersionedEntry | None:
-        """Return the entry of a key, or None."""
         return self._entries.get(key)
 
     def entries(self) -> Mapping[bytes, VersionedEntry]:

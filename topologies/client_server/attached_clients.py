@@ -21,11 +21,7 @@ class _Attachment(msgspec.Struct):
 
 
 class AttachedClients:
-    """The clients of one server.
-
-    Args:
-        settings: Limits and timeouts.
-    """
+    """The clients of one server."""
 
     def __init__(self, settings: ClientServerSettings) -> None:
         self._settings = settings

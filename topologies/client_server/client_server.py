@@ -65,10 +65,8 @@ class ClientServer:
     """One node's core of the client-server overlay. It implements `Overlay`.
 
     Args:
-        me: This node's id.
         endpoints: This node's endpoints, by channel name.
         is_server: Whether this node carries the server tag.
-        settings: Limits and timeouts.
         rng: Seeded by the driver; the only source of randomness.
     """
 

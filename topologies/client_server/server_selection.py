@@ -54,8 +54,6 @@ class HomeServers:
     The methods return the servers to attach to, renew at or leave. The caller sends the messages.
 
     Args:
-        me: The client's node id.
-        settings: Limits and timeouts.
         rng: For jitter and the first attachment id.
     """
 

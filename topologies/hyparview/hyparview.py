@@ -97,7 +97,6 @@ class HyParView:
 
     Args:
         me: This node, with its advertised endpoints.
-        settings: View sizes and timers.
         rng: Seeded by the driver; the only source of randomness.
         is_join_storm: Returns whether a join storm is in progress: many members have arrived recently.
     """

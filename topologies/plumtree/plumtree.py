@@ -78,7 +78,6 @@ class Plumtree:
     Args:
         me: Our node id, the root of our broadcasts.
         generation: This node's boot generation. It must rise with each restart.
-        settings: Timers and limits.
     """
 
     __slots__ = (

@@ -172,8 +172,6 @@ class RelayRoutes:
     """One node's routing table, and the probes and path requests that maintain it.
 
     Args:
-        me: This node's id.
-        settings: Timers and thresholds.
         rng: Chooses the neighbours to query, and the first sequence number.
         is_large: Returns whether the cluster is large. A working direct route is then probed less often.
         is_cluster_slow: Returns whether all members are slow. Only a lost link then starts a search for a path, because

@@ -81,11 +81,8 @@ class ClaimProcessor:
         """Apply the claims of a message.
 
         Args:
-            message: The received message.
             subjects: The message's last claim about each subject. If all its claims counted, one forged message could
                 raise an incarnation by many steps.
-            sender: The sender of the message.
-            now: Monotonic seconds.
 
         Returns:
             Whether a claim may be about an outdated incarnation.

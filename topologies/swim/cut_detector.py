@@ -114,7 +114,6 @@ class CutDetector:
     """Runs this node's sweeps.
 
     Args:
-        settings: Intervals and counts.
         is_host_silent: Returns whether TCP gets no response from a member's host just now.
     """
 

@@ -76,7 +76,6 @@ class MemberTable:
 
     Args:
         me: This node's claim about itself, ALIVE.
-        settings: For the bounds.
 
     Attributes:
         me: This node's current claim. It is replaced when the incarnation rises.

@@ -66,7 +66,6 @@ class MemberClaim(msgspec.Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         subject: The member that the claim is about.
         incarnation: The subject's incarnation; only the subject raises it.
-        status: The claimed status.
         name: The subject's name for people.
         endpoints: Channel name to endpoint.
         tags: The subject's own labels.
@@ -172,7 +171,6 @@ def validation_error(claim: MemberClaim, held: MemberClaim | None = None) -> str
     """Return why a claim is invalid, or None if it is valid.
 
     Args:
-        claim: The received claim.
         held: The current claim about that member. Its identity is already validated.
     """
     generation, counter = claim.incarnation

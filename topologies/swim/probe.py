@@ -121,7 +121,6 @@ class Prober:
     """Schedules one node's probes, and tracks the probes in flight.
 
     Args:
-        settings: Intervals and counts.
         awareness: The local health score, which the outcomes of probes update.
         rng: Chooses the probe order, the helpers and the first sequence number. That number is random at each start, so
             that an Ack meant for an earlier process matches no probe.

@@ -44,7 +44,6 @@ class Suspicion:
     Args:
         accuser: The first accuser.
         member_count: Members that are alive or suspect, including this node.
-        settings: For the multipliers.
         now: When this node learned of the suspicion.
 
     Attributes:

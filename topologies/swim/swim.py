@@ -129,7 +129,6 @@ class Swim:
 
     Args:
         me: This node's claim about itself: ALIVE, with all the endpoints that other members need.
-        settings: Intervals and limits.
         rng: Seeded by the driver; the only source of randomness.
         is_overloaded: Returns whether the machine is short of processor time right now. It is called after a stall,
             which overload would explain, when joiners are admitted, and for a sweep soon after starvation.
@@ -266,7 +265,6 @@ class Swim:
         """Process one input.
 
         Args:
-            input: The event to process.
             now: Monotonic seconds.
 
         Returns:

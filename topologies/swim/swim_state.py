@@ -65,7 +65,6 @@ class SwimState:
 
     @property
     def has_left(self) -> bool:
-        """Whether this node has left the cluster."""
         return self.membership.me.status is Status.LEFT
 
     def is_live(self, peer: NodeId) -> bool:

@@ -197,10 +197,8 @@ class OverlaySwitcher:
     switch back.
 
     Args:
-        me: This node's id.
         shape: The initial overlay.
         make: Creates an overlay of a shape; raises ValueError if this node cannot run it.
-        settings: Timeouts and limits.
         joins: Whether this node joins an existing cluster, whose decision then overrides `shape`.
         name: This node's name, for people.
         may_delay_dials: Whether the driver may postpone a dial; see `OverlayLayers`.

@@ -65,7 +65,6 @@ class ReceivedHandle:
 
     Attributes:
         token: The value to return to the sender once the handle is mapped.
-        name: The name of the segment.
         offset: The start of the attachment in the segment.
         length: The bytes of the attachment.
     """

@@ -23,7 +23,6 @@ class MappingCache:
     """The mapped segments of other processes, in use or idle. Only one thread may use it.
 
     Args:
-        folder: The shared memory folder.
         idle_bytes_max: The limit on the bytes of idle mappings.
         retire: See `make_segment`.
 

@@ -34,11 +34,7 @@ _WASTE: Final = 2  # a spare may be this many times larger than the request
 
 
 class SegmentLender:
-    """The `Lender` of one connection: it lends segments to the connection's peer, which is on this host.
-
-    Attributes:
-        peer: The peer's node id.
-    """
+    """The `Lender` of one connection: it lends segments to the connection's peer, which is on this host."""
 
     __slots__ = ("_pool", "peer")
 
@@ -62,7 +58,6 @@ class SegmentPool:
         bytes_max: The limit on the bytes of this node's own segments.
         segments_max: The limit on own and mapped segments together. Each costs two descriptors.
         spare_bytes_max: The limit on the bytes of spares, and separately on idle mappings of other processes' segments.
-        folder: The shared memory folder.
     """
 
     def __init__(self, bytes_max: int, segments_max: int, spare_bytes_max: int, folder: str = FOLDER) -> None:

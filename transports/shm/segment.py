@@ -94,7 +94,6 @@ def make_segment(folder: str, size: int, retire: Retire) -> Segment:
     """Create a writable segment of at least `size` bytes.
 
     Args:
-        folder: The shared memory folder.
         size: The number of bytes, at least 1.
         retire: Called with the descriptor, name and size once nothing in this process refers to the segment. It runs on
             any thread and at any time, but never in a forked child. It must eventually call `release_segment`.
@@ -131,7 +130,6 @@ def map_segment(fd: int, name: str, size: int, retire: Retire) -> Segment:
 
     Args:
         fd: The descriptor from `open_segment`. The segment takes ownership of it.
-        name: The file's name.
         size: The least number of bytes that the segment must have.
         retire: See `make_segment`.
 

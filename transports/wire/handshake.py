@@ -86,7 +86,6 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         versions: (lowest, highest) protocol version spoken.
         cluster: The cluster's name; a different one is refused.
-        identity: The dialler's identity.
         channel: The channel this connection is for.
         epoch: The dialler's link epoch, new for each connection; credit totals count from 0 in each epoch.
         role: Member or client.
@@ -126,8 +125,6 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         version: The protocol version both speak from now on.
-        cluster: The cluster's name.
-        identity: The listener's identity.
         epoch: The dialler's link epoch, echoed.
         credit: (messages, bytes) that may be sent on this link epoch before the first CREDIT; (0, 0) is no limit.
         cluster_id: As in `Hello`.

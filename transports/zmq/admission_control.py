@@ -31,7 +31,6 @@ class ListenerAdmission:
     """The admission control of one listener.
 
     Args:
-        loop: The event loop that runs the checks.
         endpoint: Where the listener is bound.
         limits: Provides `introduction_s`, `strangers_max` and `flood_per_s`.
         catch_up: Delivers all pending monitor events to `on_event`.

@@ -141,7 +141,6 @@ class ZmqConnection(SendQueue):
 
     @property
     def endpoint(self) -> str:
-        """See `Connection.endpoint`."""
         return str(self._endpoint)
 
     @property
@@ -151,13 +150,11 @@ class ZmqConnection(SendQueue):
 
     @property
     def round_trip_s(self) -> float:
-        """See `Connection.round_trip_s`."""
         path = tcp_path(self._descriptor) if self._is_remote and self._state is _State.CONNECTED else None
         return self._first_round_trip_s if path is None else path.round_trip_s
 
     @property
     def backoff_s(self) -> float:
-        """See `Connection.backoff_s`."""
         return max(backoff_s(self._descriptor), 0.0 if self._detour is None else self._detour.backoff_s)
 
     @property
@@ -168,7 +165,6 @@ class ZmqConnection(SendQueue):
 
     @property
     def is_host_silent(self) -> bool:
-        """See `Connection.is_host_silent`."""
         if self._descriptor < 0:
             return not self._resolving
         return self._state is not _State.OVER and backoff_s(self._descriptor) > 0
@@ -199,11 +195,9 @@ class ZmqConnection(SendQueue):
         return shut_down_connection(descriptor, self._port)
 
     def stats(self) -> ConnectionStats:
-        """See `Connection.stats`."""
         return self._stats(self._intake)
 
     def use_detour(self, staging: StagingBudget | None, stripes: int) -> None:
-        """See `Connection.use_detour`."""
         self._takes_detours = True
         if staging is not None:
             self._detour = StagingOutlet(staging, self._loop, self._endpoint.port, self._write)
@@ -211,7 +205,6 @@ class ZmqConnection(SendQueue):
             self.add_stripes(stripes)
 
     def add_stripes(self, count: int) -> bool:
-        """See `Connection.add_stripes`."""
         if isinstance(self._detour, StagingOutlet) and self._detour.is_declined():
             self._end_detour()
         if self._detour is None and self._takes_detours and self._dial_stripe is not None:

@@ -134,7 +134,6 @@ class StripeOutlet:
         return bytes((STRIPED, number)) if number and self._stripes[number].try_write(frame, attachments) else None
 
     def close(self, linger_s: float) -> None:
-        """Close all stripes."""
         for stripe in self._stripes.values():
             stripe.close(linger_s)
 

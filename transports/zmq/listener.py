@@ -141,7 +141,6 @@ class ZmqListener:
 
     @property
     def endpoint(self) -> str:
-        """See `Listener.endpoint`."""
         return self._endpoint
 
     def send(self, source: bytes, envelope: Envelope, takes_chunks: bool = False) -> bool:
@@ -155,16 +154,13 @@ class ZmqListener:
         return outcome is _SENT
 
     def flush(self, source: bytes) -> None:
-        """See `Listener.flush`."""
         self._sender.flush(source)
 
     @property
     def gone(self) -> bool:
-        """See `Listener.gone`."""
         return self._gone
 
     def admit(self, source: bytes) -> None:
-        """See `Listener.admit`."""
         # only the payload channels have detours
         if not self._is_without_credit:
             self._detours.admitted.add(source)
@@ -172,29 +168,24 @@ class ZmqListener:
             self._admission.admit(source, _descriptor(self._first))
 
     def pace_replies(self, source: bytes) -> None:
-        """See `Listener.pace_replies`."""
         admission, window = self._admission, ChunkWindow()
         # The descriptor is looked up for each sample, because the system reuses that of an ended connection.
         if admission is not None and leaves_host(admission.descriptor(source) or -1):
             self._sender.pace(source, lambda now: sample_window(window, now, admission.descriptor(source) or -1))
 
     def loses_packets(self, source: bytes) -> bool:
-        """See `Listener.loses_packets`."""
         return self._admission is not None and backoff_s(self._admission.descriptor(source) or -1) > 0
 
     def release_replies(self, source: bytes) -> None:
-        """See `Listener.release_replies`."""
         self._sender.release(source)
 
     def expel(self, source: bytes) -> None:
-        """See `Listener.expel`."""
         self._sender.forget(source)
         self._detours.forget(source)
         if self._admission is not None:
             self._admission.expel(source)
 
     def count_unexpected(self, source: bytes, messages: int) -> None:
-        """See `Listener.count_unexpected`."""
         if (
             self._admission is not None
             and self._first is not None
@@ -223,7 +214,6 @@ class ZmqListener:
         return peer_address
 
     def stats(self) -> "ListenerStats":
-        """See `Listener.stats`."""
         from fdn.transports.stats import ListenerStats
 
         intake = self._intake

@@ -30,7 +30,6 @@ class Monitor:
     """Reports the connection events of one socket.
 
     Args:
-        reactor: The reactor of the socket.
         socket: The socket to watch. It must outlive the monitor.
         channel: The socket's channel, which sets the monitor's priority in the reactor.
         on_event: Called with libzmq's number of the event and its value: a descriptor, an errno or a protocol error.

@@ -58,7 +58,6 @@ class Reactor:
     """Schedules the sockets of one transport on one loop: the backlog of unread sockets, and busy polling.
 
     Args:
-        loop: The event loop.
         limits: Provides the budget of a turn, and `spin_s`.
 
     Attributes:
@@ -142,7 +141,6 @@ class SocketPump:
     """Reads one socket for a reactor, and reports when it is writable.
 
     Args:
-        reactor: The reactor.
         socket: Must not be touched without reading its events afterwards; its descriptor is edge-triggered.
         channel: Sets the order and the time budget of the socket's turns.
         read: Receives one message, without blocking; called while there is one.

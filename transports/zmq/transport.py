@@ -42,7 +42,6 @@ class ZmqTransport:
 
     Args:
         loop: The loop on whose thread every call and callback runs.
-        limits: The limits, or None for the defaults.
         io_threads: The number of I/O threads of the context.
         keys: If given, every connection is encrypted, and only peers with an authorised key can connect.
     """

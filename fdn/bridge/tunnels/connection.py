@@ -50,7 +50,6 @@ class TunnelLeg:
         self.over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def put(self, item: Item) -> None:
-        """Queue an item."""
         self.unsent.append(item)
         self.wake.set()
 

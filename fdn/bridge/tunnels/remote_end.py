@@ -48,7 +48,6 @@ class RemoteEnd:
     """One remote end, for as long as it has connections.
 
     Attributes:
-        name: The tunnel's name.
         greeting: The end's newest description.
         carried_at: The time at which a leg has last carried its heartbeat or bytes.
         heard_at: The time of its last sign of life.

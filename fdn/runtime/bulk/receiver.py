@@ -50,11 +50,7 @@ class _Assembly:
 
 
 class BulkReceiver:
-    """Reassembles the incoming transfers of all peers.
-
-    Args:
-        settings: Limits and timeouts.
-    """
+    """Reassembles the incoming transfers of all peers."""
 
     def __init__(self, settings: BulkSettings) -> None:
         self._settings = settings

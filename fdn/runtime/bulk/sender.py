@@ -160,11 +160,7 @@ class _Peer:
 
 
 class BulkSender:
-    """Sends the outgoing transfers to all peers, chunk by chunk.
-
-    Args:
-        settings: Limits and timeouts.
-    """
+    """Sends the outgoing transfers to all peers, chunk by chunk."""
 
     def __init__(self, settings: BulkSettings) -> None:
         self._settings = settings

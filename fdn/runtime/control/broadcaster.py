@@ -41,9 +41,6 @@ class Broadcaster:
     """Drives the control plane's Plumtree core.
 
     Args:
-        me: This node's id.
-        generation: This node's boot generation.
-        pump: Drives the core.
         send: Sends an encoded message to a neighbour.
         deliver: Called once for each broadcast of another node, with its origin, protocol and message.
         repair: Called with a neighbour that should hold a broadcast which this node has missed.

@@ -76,7 +76,6 @@ class ClientFence:
                 del self._writes[session]
 
     def on_cancel(self, session: Session, call_id: int) -> None:
-        """Handle a client's CANCEL."""
         self._held.get(session, {}).pop(call_id, None)
         if (task := self._writes.get(session, {}).get(call_id)) is not None:
             task.cancel()

@@ -50,11 +50,8 @@ class ControlBulk:
     """Sends and receives the control plane's large messages in chunks. All methods belong to that plane's loop.
 
     Args:
-        links: The links on which chunks are sent.
-        loop: Supplies the time and the timer.
         first_id: The start of the transfer ids. It is random, so that two runs of this node do not share an id.
         deliver: Called with (peer, protocol, body) for each completely received message.
-        settings: Limits and timeouts.
         endpoint_of: Returns a live member's `gossip` endpoint. A member that is not a neighbour is dialled there.
     """
 

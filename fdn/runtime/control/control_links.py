@@ -106,7 +106,6 @@ class ControlLinks:
     """Keeps the control plane's links and sessions. All methods belong to the control plane's loop.
 
     Args:
-        publish: Publishes a fact.
         owner: Receives the events of all links and sessions.
         is_cluster_slow: Returns whether peers are expected to be slow, as in a join storm. Timeouts are then extended.
         has_joiners: Returns whether joiners wait for admission by this node. Transient links then stay open.
@@ -443,7 +442,6 @@ class ControlLinks:
         return node in self._wanted
 
     def keeps(self, node: str, channel: Channel) -> bool:
-        """Whether the link to that node on this channel is kept."""
         return node in self._wanted and channel in self._kept_channels(node)
 
     def has_opened(self, node: str) -> bool:

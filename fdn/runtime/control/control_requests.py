@@ -55,7 +55,6 @@ class ControlRequests:
 
     Args:
         node: This node's id, for errors.
-        first_id: The start of the call ids.
         send: Sends an envelope to a node on `coordination` or `gossip`. Returns False if there is no usable link.
 
     Attributes:
@@ -63,7 +62,6 @@ class ControlRequests:
         handlers: The handlers, by request name.
         find_handler: Looks up a handler that `handlers` lacks, given the name and whether the requester is a client.
         hooks: Callbacks by request name. Each gets the requester's id before the handler runs.
-        is_closed: Whether `close` was called.
         authorise: Authorises a session's request and payload: returns a denial, or None. If unset, every request is
             allowed.
         authorise_reply: Authorises again before an asynchronous reply is sent, because the handler may have waited for

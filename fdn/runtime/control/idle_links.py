@@ -31,7 +31,6 @@ class TransientLinks:
     cost two dials.
 
     Args:
-        close_link: Closes an idle link.
         is_cluster_slow: Returns whether peers are expected to be slow. Sweeps are then rarer.
         has_joiners: Returns whether joiners wait for admission by this node. All sweeps are then skipped.
     """

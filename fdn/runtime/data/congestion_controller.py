@@ -123,8 +123,6 @@ class CongestionController:
     Args:
         links: Yields all outgoing links.
         lanes_of: Returns the `Lanes` that a link belongs to, or None if they have not been created.
-        settings: The `data` settings.
-        publish: Publishes a fact.
     """
 
     def __init__(

@@ -61,7 +61,6 @@ class DataLinks:
     """The outgoing links of the data plane. All methods belong to the user's loop.
 
     Args:
-        publish: Publishes a fact.
         on_relayed_batch: Called with each batch that arrives over relays, like a listener's callback.
         on_sweep: Called at each sweep for idle links, so that other components can clean up.
 
@@ -291,7 +290,6 @@ class DataLinks:
         return link
 
     def close_private(self, link: Link) -> None:
-        """Close a link of `private_link`."""
         self._private.discard(link)
         link.close(goodbye="not needed")
 

@@ -132,7 +132,6 @@ class DataPlane:
     Attributes:
         handlers: The handler of each envelope kind. The messaging layer fills it in before `listen`.
         protocols: The handlers of CORE envelopes, by the protocol that `to` names.
-        links: The outgoing links to other nodes.
         flows: The accounts of the messages that wait for slow receivers.
         on_peer_redialled: Called with a member that has opened a connection to replace its former one. Replies may be
             lost.

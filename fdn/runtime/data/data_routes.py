@@ -19,11 +19,7 @@ _CONFIRM_S: Final = 2.0  # an adopted route is dropped unless the control plane 
 
 
 class DataRoutes:
-    """The direct or relayed route to each member, as the data plane uses it. `node in routes` means relayed.
-
-    Args:
-        loop: Supplies the time.
-    """
+    """The direct or relayed route to each member, as the data plane uses it. `node in routes` means relayed."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop

@@ -137,7 +137,6 @@ class RelayConnection(SendQueue):
 
     @property
     def endpoint(self) -> str:
-        """See `Connection.endpoint`."""
         return self._endpoint
 
     @property
@@ -146,7 +145,6 @@ class RelayConnection(SendQueue):
         return self._number
 
     def stats(self) -> ConnectionStats:
-        """See `Connection.stats`."""
         return self._stats(self._intake)
 
     def use_payload_forms(self) -> None:
@@ -239,7 +237,6 @@ class RelayTransport:
     def dial(
         self, channel: Channel, endpoint: str, receive: Receive, on_event: OnEvent, peer: str = ""
     ) -> RelayConnection:
-        """See `Transport.dial`."""
         return RelayConnection(self._carrier, channel, endpoint, self._target, self._relays, receive, on_event)
 
     async def close(self) -> None:
@@ -263,7 +260,6 @@ class RelayedListener:
         self._refused_sends = 0
 
     def send(self, source: bytes, envelope: Envelope, takes_chunks: bool = False) -> bool:
-        """See `Listener.send`."""
         sent = self._send(source, encode_batch((envelope,)))
         self.gone = not sent
         self._refused_sends += not sent
@@ -292,7 +288,6 @@ class RelayedListener:
         """See `Listener.count_unexpected`."""
 
     def stats(self) -> "ListenerStats":
-        """See `Listener.stats`."""
         from fdn.transports.stats import ListenerStats
 
         return ListenerStats(refused_sends=self._refused_sends)

@@ -97,8 +97,6 @@ class Relaying:
     """Carries relayed connections, and forwards other members' frames. All methods belong to the data plane's loop.
 
     Args:
-        node: This node's id.
-        plane: The data plane.
         settings: Whether relaying is enabled, and the limits of its queues.
         limits: The limits of the plane's transport.
         first_number: The start of the connection numbers, random at each start.

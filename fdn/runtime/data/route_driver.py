@@ -26,7 +26,6 @@ class RouteDriver:
 
     Args:
         claims: The control plane's live table of the other members.
-        pump: Drives the core.
         send: Sends a protocol's message to a member.
         on_change: Called with each change of a route.
     """

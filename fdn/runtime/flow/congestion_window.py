@@ -45,7 +45,6 @@ class CongestionSample(msgspec.Struct, frozen=True):
     """The measurements of one link since the last sample.
 
     Attributes:
-        now: Monotonic seconds.
         idle: Whether nothing has been sent for a while, and nothing is queued.
         consumed: The messages that the receiver's handlers have consumed since the last sample, as far as is known.
         starved: Whether the link ran out of credit, or of its share of the credit.

@@ -58,7 +58,6 @@ class LinkTuner:
     """Chooses the batch size and the number of lanes for one peer.
 
     Args:
-        lanes_max: The upper bound of `lanes`.
         lanes: The initial number of lanes.
 
     Attributes:

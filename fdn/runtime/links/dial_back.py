@@ -52,7 +52,6 @@ class DialBack:
     Args:
         is_remote: Whether this node listens to other machines. Otherwise it requests no check.
         endpoints_of: Returns the endpoints of this node or of a live member; none for any other node.
-        round_trip_s: Returns the round trip to a member.
 
     Attributes:
         open_link: Opens the data plane's link to a member on a channel.

@@ -44,7 +44,6 @@ class Greeter:
     """One plane's side of every handshake.
 
     Args:
-        cluster: The cluster's name.
         identity: This node's identity. `set_identity` replaces it when the incarnation rises.
         fingerprint_: See `fingerprint`.
         credit: The (messages, bytes) that a peer may send on a new connection before our first CREDIT.

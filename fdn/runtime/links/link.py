@@ -87,9 +87,6 @@ class Link:
     """An outgoing link to one endpoint. All methods belong to the loop of the plane.
 
     Args:
-        transport: Makes the connections.
-        channel: The traffic class.
-        endpoint: The address to dial.
         peer: The node id that is expected at the endpoint, or empty while unknown (a seed).
         kept: Whether the link redials by itself after a loss.
         lane: The link's number among the parallel links to this peer on this channel.

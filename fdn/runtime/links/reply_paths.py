@@ -27,8 +27,6 @@ class ReplyPaths:
     """Gives each new session its reply path. All methods belong to the user's loop.
 
     Args:
-        node: This node's id.
-        links: The outgoing links to other nodes.
         close: Ends the session of a client that is gone.
 
     Attributes:

@@ -58,8 +58,6 @@ class Session:
     Attributes:
         source: The connection's routing id on `listener`.
         listener: The listener that accepted the connection.
-        channel: The traffic class.
-        hello: The peer's HELLO.
         peer: The node id (or client id) that the peer claims.
         lane: The connection's number among the peer's parallel connections on this channel.
         is_client: Whether the peer is a client, and not a member.
@@ -264,7 +262,6 @@ class Sessions:
         return [session for session in self._by_peer.get((channel, peer), ()) if not session.is_client]
 
     def has(self, channel: Channel, peer: str) -> bool:
-        """Whether a session of this peer is open on this channel."""
         return (channel, peer) in self._by_peer
 
     def open_sessions(self) -> tuple[Session, ...]:

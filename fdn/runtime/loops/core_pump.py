@@ -48,8 +48,6 @@ class DrivenCore(Generic[_Input]):
     """One core that a `CorePump` drives, with the methods that feed it.
 
     Args:
-        pump: The pump that drives the core.
-        core: The core.
         carry_out: Called with each effect, in order.
         after: Called when the effects of one input have been carried out.
         on_late: See `CorePump.drive`.
@@ -104,7 +102,6 @@ class CorePump:
     """Feeds inputs to the cores of one loop, carries out their effects, and runs their timers.
 
     Args:
-        loop: Supplies the time and the timer.
         settled: Called whenever the queue has become empty. Inputs that it feeds are processed too.
         has_pure_cores: Whether only inputs change the cores' deadlines. Only the fed cores are then queried.
 

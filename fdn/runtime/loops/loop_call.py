@@ -17,7 +17,6 @@ async def run_on(loop: asyncio.AbstractEventLoop, make: Callable[[], Coroutine[A
     """Run a coroutine on `loop`, which may be the current loop, and await its result.
 
     Args:
-        loop: The loop that runs the coroutine.
         make: Creates the coroutine. It is called on `loop`.
         timeout_s: After this time the coroutine is cancelled, as soon as its loop runs again.
 

@@ -53,7 +53,6 @@ class NodeIdentity(msgspec.Struct):
     """A node's identity while it runs. `save` stores most fields under their names.
 
     Attributes:
-        node: The node id.
         name: The name for people.
         generation: The number of boots of this data directory, from 1; always 1 without a directory.
         lock_fd: The descriptor that holds the data directory's lock, or -1.
@@ -226,7 +225,6 @@ def establish_identity(name: str, data_dir: str, cluster: str = "", *, stores_re
     Args:
         name: The configured name. If it is empty, the stored name or a default name is used.
         data_dir: The data directory, which is created if missing. If it is empty, nothing is stored.
-        cluster: The cluster's name.
         stores_restart: False leaves a used directory unchanged until `NodeIdentity.store_boot`.
 
     Raises:

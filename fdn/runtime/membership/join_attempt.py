@@ -36,7 +36,6 @@ class JoinAttempt:
         seeds: The endpoints that are dialled.
         done: Resolved when a seed's member list has arrived, or with the error that prevents the join.
         now: The loop's time at the start of the attempt.
-        has_key: Whether this node has a `key_file`.
         cluster_id: The id of this node's cluster; empty while unknown.
         data_dir: This node's folder, for the hint of a refusal.
 

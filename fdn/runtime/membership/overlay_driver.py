@@ -159,7 +159,6 @@ class OverlayDriver:
 
     @property
     def is_coordinator(self) -> bool:
-        """Whether this node is the `coordinator`."""
         return self._core.coordinator == self._me.subject
 
     @property

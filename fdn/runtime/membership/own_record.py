@@ -53,7 +53,6 @@ class OwnRecord:
 
     Args:
         settings: The beat interval, and the limits for a blocked user loop.
-        loop: The control plane's loop.
         data_side: Carries beats and facts to the user's loop.
         publish: Called with the record whenever it may have changed.
         adapts: Whether this node's `topology` is unset or "auto".
@@ -139,7 +138,6 @@ class OwnRecord:
         self.publish()
 
     def set_raft_status(self, raft_status: Standing) -> None:
-        """Publish this node's Raft status."""
         self._raft_status = raft_status
         self.publish()
 

@@ -72,7 +72,6 @@ class EventForwarder:
     """Forwards the events that a link's settings name.
 
     Args:
-        link: The link's name.
         connection: Returns the connection for an event of a subject, or raises `Unreachable`.
 
     Attributes:

@@ -191,7 +191,6 @@ def imported(
     """Yield the offer and the remote name of each service that a gateway imports from a summary.
 
     Args:
-        name: The link's name.
         cluster: The name of this cluster.
     """
     wanted = ServiceFilter(link.imports)
@@ -222,7 +221,6 @@ def check_hop(visited: Sequence[str], link: FederationSettings, name: str, what:
 
     Args:
         visited: The clusters that the message has visited.
-        name: The link's name.
         what: The target or subject, for the error message.
 
     Raises:

@@ -95,9 +95,7 @@ class FederationLinkHost(EventHost, TunnelHost, Protocol):
     """The node's services that a link uses, in addition to those of the reverse tunnel.
 
     Attributes:
-        node_name: The node's name.
         rng: The source of jitter.
-        publish: Publishes a fact.
     """
 
     kernel: "Kernel"
@@ -114,8 +112,6 @@ class FederationLink:
 
     Attributes:
         name: The local name of the remote cluster.
-        settings: The link's settings.
-        state: The link's status.
         offers: The offer and the remote name of each imported service, by local name.
         refused: The number of imported services that this node could not offer at its last attempt.
         calls: The number of forwarded calls and casts, including failed ones.

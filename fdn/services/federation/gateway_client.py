@@ -85,7 +85,6 @@ class FederationClient(Client):
             self._pump_all()
 
     def is_serving(self, name: str) -> bool:
-        """Return whether this client serves a name."""
         return name in self._core.receivers.services
 
     async def ask(self, target: str, payload: Any, left_s: float, meta: Mapping[int, Any]) -> Body:
@@ -112,7 +111,6 @@ class FederationClient(Client):
         return ClientStream(self, StreamStart(lambda: opening, left_s), items, left_s, node_body)
 
     async def forward_cast(self, target: str, payload: Any, meta: Mapping[int, Any]) -> None:
-        """Forward a cast."""
         await self._run_steps(self._operations.cast(target, payload, None, meta))
 
     async def forward_event(

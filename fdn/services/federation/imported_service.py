@@ -22,7 +22,6 @@ class ImportedService(Service):
         offer: The offer that this node announces to its cluster.
         relay: Forwards one job over the link.
         in_flight_max: The limit for concurrent jobs. The same number may wait, and further casts slow their senders.
-        is_up: Returns whether the link is up.
 
     Raises:
         ConfigError: The offer's name is no valid name for a service.

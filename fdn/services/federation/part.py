@@ -150,7 +150,6 @@ class Federation(Part):
         return node in self.kernel.view().members
 
     def forwarders(self) -> "list[EventForwarder]":
-        """Return the event forwarders of all links."""
         return [link.events for link in self._links.values()]
 
     def new_event_id(self) -> str:

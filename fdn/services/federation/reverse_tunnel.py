@@ -56,11 +56,8 @@ class TunnelHost(Protocol):
     """The node's services that both ends of the tunnel use.
 
     Attributes:
-        node: The node's id.
         cluster: The name of this cluster.
         loop: The event loop of the data plane.
-        caller: Makes calls.
-        streams: Makes streaming calls.
         may_note: Returns whether every member reads type notes.
     """
 
@@ -87,7 +84,6 @@ class ReverseGateway:
     """The dialling side of the tunnel: the clients that serve the gate in the remote cluster, and their handlers.
 
     Args:
-        name: The link's name.
         link: The link's settings, whose `exports` list the targets that may be called.
         gateways: The remote gateways, in the order of the first dial.
         host: This node.
@@ -254,7 +250,6 @@ class ReverseTunnel:
         return _TunnelReplyStream(self, f"{self._gate}.converse", request, items, left_s)
 
     async def forward_cast(self, target: str, payload: Any, meta: Mapping[int, Any]) -> None:
-        """Forward a cast."""
         async with self._detecting_loss():
             await self._host.caller.cast(f"{self._gate}.ask", [target, payload, {**meta, _IS_CAST: True}, _CAST_S])
 
