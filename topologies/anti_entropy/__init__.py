@@ -15,7 +15,6 @@ from fdn.topologies.anti_entropy.interface import (
     SetSyncPeers,
     StartSync,
 )
-from fdn.topologies.anti_entropy.merkle_tree import MerkleTree
 from fdn.topologies.anti_entropy.messages import Entries, Message, VersionedEntry, decode, encode
 from fdn.topologies.anti_entropy.settings import AntiEntropySettings
 
@@ -30,7 +29,6 @@ __all__ = (
     "Entries",
     "EntryChanged",
     "LearnEntry",
-    "MerkleTree",
     "Message",
     "SetSyncPeers",
     "StartSync",

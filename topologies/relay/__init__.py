@@ -13,17 +13,15 @@ Hysteresis prevents flapping: a working route is replaced only by one that is fa
 while. The return to the direct route is delayed likewise.
 """
 
-from fdn.topologies.relay.messages import Echo, PathReply, PathRequest, Probe, RelayMessage, decode, encode
+from fdn.topologies.relay.messages import decode, encode
 from fdn.topologies.relay.routes import (
     AdoptRoute,
     LinksUp,
     PeerGone,
     RelayEffect,
-    RelayInput,
     RelayReceived,
     RelayRoutes,
     RelaySend,
-    Route,
     RouteChanged,
     TargetsInUse,
     Undeliverable,
@@ -32,19 +30,12 @@ from fdn.topologies.relay.settings import RouteSettings
 
 __all__ = (
     "AdoptRoute",
-    "Echo",
     "LinksUp",
-    "PathReply",
-    "PathRequest",
     "PeerGone",
-    "Probe",
     "RelayEffect",
-    "RelayInput",
-    "RelayMessage",
     "RelayReceived",
     "RelayRoutes",
     "RelaySend",
-    "Route",
     "RouteChanged",
     "RouteSettings",
     "TargetsInUse",

@@ -1,6 +1,6 @@
 """Switching the cluster's overlay without interrupting traffic. Start with `fdn.topologies.switching.switcher`."""
 
-from fdn.topologies.switching.messages import Layer, Message, TopologyDecision, decode, encode
+from fdn.topologies.switching.messages import Layer, Message, decode, encode
 from fdn.topologies.switching.settings import SwitchingSettings
 from fdn.topologies.switching.shapes import Shape
 from fdn.topologies.switching.switcher import (
@@ -26,7 +26,6 @@ __all__ = (
     "Switched",
     "SwitcherEffect",
     "SwitchingSettings",
-    "TopologyDecision",
     "UpgradeOverlay",
     "decode",
     "encode",

@@ -10,27 +10,4 @@ or `Ack` is therefore harmless. A transfer resumes after a reconnect, or restart
 last chunk carries the BLAKE3 digest of the whole message. Wire format: `docs/spec/0002-members.md`, section 4.9.
 """
 
-from fdn.runtime.bulk.messages import Ack, BulkChunk, BulkMessage, Refuse, RefuseCode, decode, encode
-from fdn.runtime.bulk.receiver import BulkReceiver, Reassembled
-from fdn.runtime.bulk.sender import BulkSender, Ended, Idle, PeerGone, PeerUp, Submit, WaitIdle
-from fdn.runtime.bulk.settings import BulkSettings
-
-__all__ = (
-    "Ack",
-    "BulkChunk",
-    "BulkMessage",
-    "BulkReceiver",
-    "BulkSender",
-    "BulkSettings",
-    "Ended",
-    "Idle",
-    "PeerGone",
-    "PeerUp",
-    "Reassembled",
-    "Refuse",
-    "RefuseCode",
-    "Submit",
-    "WaitIdle",
-    "decode",
-    "encode",
-)
+__all__ = ()

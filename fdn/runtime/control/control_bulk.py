@@ -11,23 +11,23 @@ from typing import TYPE_CHECKING, Final, assert_never
 
 import msgspec
 
-from fdn.runtime.bulk import (
-    Ack,
-    BulkChunk,
-    BulkReceiver,
+from fdn.runtime.bulk.messages import Ack, BulkChunk, Refuse, decode, encode
+from fdn.runtime.bulk.receiver import BulkReceiver
+from fdn.runtime.bulk.sender import (
+    BulkEffect,
+    BulkInput,
+    BulkReplyReceived,
+    BulkSend,
     BulkSender,
-    BulkSettings,
     Ended,
     Idle,
     PeerGone,
     PeerUp,
-    Refuse,
     Submit,
+    Tick,
     WaitIdle,
-    decode,
-    encode,
 )
-from fdn.runtime.bulk.sender import BulkEffect, BulkInput, BulkReplyReceived, BulkSend, Tick
+from fdn.runtime.bulk.settings import BulkSettings
 from fdn.runtime.control.control_links import ControlLinks
 from fdn.scopes.background import cancel
 from fdn.transports.channel import Channel

@@ -344,7 +344,8 @@ class OverlayDriver:
                 if self.members and not (self.is_server or any(map(self._is_server, self.members.values()))):
                     raise ValueError(f"no member carries the tag {chosen.server_tag!r}")
                 try:  # imported late, because only an operator chooses this overlay
-                    from fdn.topologies.client_server import ClientServer, ClientServerSettings
+                    from fdn.topologies.client_server.client_server import ClientServer
+                    from fdn.topologies.client_server.settings import ClientServerSettings
                 except OSError as error:  # such as a lack of file descriptors
                     raise ValueError(f"the overlay cannot be loaded: {error}") from error
                 parts = ClientServerSettings(

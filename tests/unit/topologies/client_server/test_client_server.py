@@ -4,8 +4,9 @@ import statistics
 import msgspec
 import pytest
 
-from fdn.topologies.client_server import ClientServer, ClientServerSettings
+from fdn.topologies.client_server.client_server import ClientServer
 from fdn.topologies.client_server.messages import Attach, Attached, AttachRefused, Detach, Detached
+from fdn.topologies.client_server.settings import ClientServerSettings
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import Connect, DropLink, LinkDown, OverlayReceived, OverlaySend
 from fdn.topologies.swim import MemberChanged, Status, Tick

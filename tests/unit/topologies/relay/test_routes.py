@@ -9,12 +9,8 @@ import pytest
 from fdn.topologies.identity import NodeId
 from fdn.topologies.relay import (
     AdoptRoute,
-    Echo,
     LinksUp,
-    PathReply,
-    PathRequest,
     PeerGone,
-    Probe,
     RelayReceived,
     RelayRoutes,
     RelaySend,
@@ -23,6 +19,7 @@ from fdn.topologies.relay import (
     TargetsInUse,
     Undeliverable,
 )
+from fdn.topologies.relay.messages import Echo, PathReply, PathRequest, Probe
 from fdn.topologies.swim.interface import Tick
 
 A, B, C, D, E = (NodeId(name) for name in "abcde")

@@ -6,7 +6,8 @@ from typing import Any, cast
 
 import pytest
 
-from fdn.topologies.client_server import ClientServer, ClientServerSettings
+from fdn.topologies.client_server.client_server import ClientServer
+from fdn.topologies.client_server.settings import ClientServerSettings
 from fdn.topologies.full_mesh import FullMesh
 from fdn.topologies.hyparview import Peer
 from fdn.topologies.hyparview.hyparview import HyParView

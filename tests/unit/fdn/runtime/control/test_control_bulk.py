@@ -5,7 +5,8 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from fdn.runtime.bulk import BulkChunk, BulkSettings, decode
+from fdn.runtime.bulk.messages import BulkChunk, decode
+from fdn.runtime.bulk.settings import BulkSettings
 from fdn.runtime.control.control_bulk import BULK, ControlBulk
 from fdn.runtime.control.control_links import CONTROL_CHANNELS, ControlLinks
 from fdn.runtime.diagnostics.facts import Fact

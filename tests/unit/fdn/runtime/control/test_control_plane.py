@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from fdn.errors import Unreachable
-from fdn.runtime.bulk import BulkChunk, encode
+from fdn.runtime.bulk.messages import BulkChunk, encode
 from fdn.runtime.control.control_bulk import BULK
 from fdn.runtime.control.control_plane import ControlPlane
 from fdn.runtime.diagnostics import facts
