@@ -11,7 +11,7 @@ import os
 import threading
 import weakref
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     import asyncio
@@ -19,9 +19,6 @@ if TYPE_CHECKING:
 
 __all__ = ("EXECUTOR", "DiskExecutor", "DiskThread", "JobThread", "OnDemandExecutor", "offload")
 
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
-_Ts = TypeVarTuple("_Ts")
 _Task = tuple[concurrent.futures.Future[Any], Callable[[], Any]]
 
 
@@ -51,11 +48,11 @@ class DiskThread(DiskExecutor):
         self._is_shut_down = False
         weakref.finalize(self, self._jobs.put, None).atexit = False
 
-    def submit(self, fn: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> concurrent.futures.Future[_T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> concurrent.futures.Future[T]:
         """Run `fn` after the earlier jobs. Only one thread may submit."""
         if self._is_shut_down:
             raise RuntimeError("cannot schedule new futures after shutdown")
-        future: concurrent.futures.Future[_T] = concurrent.futures.Future()
+        future: concurrent.futures.Future[T] = concurrent.futures.Future()
         job = (future, functools.partial(fn, *args, **kwargs))
         if self._thread.ident is None:
             with contextlib.suppress(RuntimeError):  # Python starts no thread during the exit
@@ -100,9 +97,9 @@ class OnDemandExecutor(concurrent.futures.Executor):
         self._reset()
         os.register_at_fork(after_in_child=self._reset)
 
-    def submit(self, fn: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> concurrent.futures.Future[_T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> concurrent.futures.Future[T]:
         """Run `fn` on a thread."""
-        future: concurrent.futures.Future[_T] = concurrent.futures.Future()
+        future: concurrent.futures.Future[T] = concurrent.futures.Future()
         job = (future, functools.partial(fn, *args, **kwargs))
         with self._lock:
             if self._threads >= self._threads_max:
@@ -155,7 +152,7 @@ def _run(job: _Task) -> Callable[[], None] | None:
 EXECUTOR: Final = OnDemandExecutor("offload", 32, daemon=False)  # exit waits until files are written
 
 
-def offload(function: Callable[[*_Ts], _T], *arguments: *_Ts) -> "asyncio.Future[_T]":
+def offload[*Ts, T](function: Callable[[*Ts], T], *arguments: *Ts) -> "asyncio.Future[T]":
     """Run a blocking function on a thread of the library. Use it in place of `asyncio.to_thread`."""
     import asyncio  # the blocking client imports this module and needs no loop
 

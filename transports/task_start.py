@@ -18,23 +18,22 @@ import functools
 import sys
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeGuard, TypeVar
+from typing import Any, TypeGuard
 
 __all__ = ("as_future", "before_cancel_all", "child_run_var", "is_guarded", "is_internal", "is_task", "start_task")
 
-_T = TypeVar("_T")
 before_cancel_all: dict[asyncio.AbstractEventLoop, Callable[[], None]] = {}
 # The run of the supervised child that owns the running code; see `fdn.services.supervision.run_owner`.
 child_run_var = contextvars.ContextVar[Any]("fdn_child_run", default=None)
 
 
-def start_task(
-    work: Coroutine[Any, Any, _T],
+def start_task[T](
+    work: Coroutine[Any, Any, T],
     loop: asyncio.AbstractEventLoop | None = None,
     *,
     name: str | None = None,
     context: contextvars.Context | None = None,
-) -> asyncio.Task[_T]:
+) -> asyncio.Task[T]:
     """Do what `loop.create_task` does by default, under any task factory. None is the running loop.
 
     Without `context`, the task belongs to the node, even if a child's code starts it.
@@ -81,33 +80,33 @@ def _cancel_guarded(reference: "weakref.ref[asyncio.Task[Any]]", msg: object = N
     return type(task).cancel(task, msg)
 
 
-def _start_lazily(
-    work: Coroutine[Any, Any, _T],
+def _start_lazily[T](
+    work: Coroutine[Any, Any, T],
     loop: asyncio.AbstractEventLoop,
     name: str | None,
     context: contextvars.Context | None,
-) -> asyncio.Task[_T]:
+) -> asyncio.Task[T]:
     is_early = True
 
-    async def lazily() -> _T:
+    async def lazily() -> T:
         if is_early:
             await asyncio.sleep(0)
         return await work
 
     wrapper: Any = lazily()
     wrapper.__qualname__ = getattr(work, "__qualname__", wrapper.__qualname__)  # tracers name their spans after it
-    task: asyncio.Task[_T] = loop.create_task(wrapper, name=name, context=context)
+    task: asyncio.Task[T] = loop.create_task(wrapper, name=name, context=context)
     is_early = False
     task.add_done_callback(lambda _: work.close())  # a task that is cancelled early has never awaited it
     return task
 
 
-def as_future(work: Awaitable[_T]) -> asyncio.Future[_T]:
+def as_future[T](work: Awaitable[T]) -> asyncio.Future[T]:
     """Do what `asyncio.ensure_future` does by default, under any task factory."""
     if asyncio.isfuture(work):
         return work
     return start_task(work if isinstance(work, Coroutine) else _awaited(work))
 
 
-async def _awaited(work: Awaitable[_T]) -> _T:
+async def _awaited[T](work: Awaitable[T]) -> T:
     return await work

@@ -7,7 +7,7 @@ A part is a feature that plugs into a node, such as consensus or tasks. `fdn.par
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Protocol, overload
 
 import msgspec
 
@@ -51,14 +51,12 @@ if TYPE_CHECKING:
 
 __all__ = ("Kernel", "KernelNode", "PartLoader")
 
-_Part = TypeVar("_Part", bound=Part)
-
 
 class PartLoader(Protocol):
     """Starts another part if necessary, and returns it. Pass its class for a typed result; a name gives a `Part`."""
 
     @overload
-    async def __call__(self, part: type[_Part], /) -> _Part: ...
+    async def __call__[PartT: Part](self, part: type[PartT], /) -> PartT: ...
     @overload
     async def __call__(self, part: str, /) -> Part: ...
 

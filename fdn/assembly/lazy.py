@@ -2,15 +2,13 @@
 
 import contextvars
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
 
 __all__ = ("Closer", "Lazy")
 
-_T = TypeVar("_T")
 Closer = Callable[[], Awaitable[object]]
 
 
-class Lazy(Generic[_T]):
+class Lazy[T]:
     """Holds a component that the first call of `get` builds. Use it only on the user's loop.
 
     `get` does not wait, so the message that needs the component is handled in its turn. Building must start no task or
@@ -24,21 +22,21 @@ class Lazy(Generic[_T]):
         built: The component, or None before its first use.
     """
 
-    def __init__(self, build: Callable[[], _T], closers: list[Closer]) -> None:
+    def __init__(self, build: Callable[[], T], closers: list[Closer]) -> None:
         self._build = build
         self._context = contextvars.copy_context()
         self._closers = closers
         self._skipped: list[Closer] = []  # the closers whose turn came before the first use
-        self.built: _T | None = None
+        self.built: T | None = None
 
-    def get(self) -> _T:
+    def get(self) -> T:
         """Return the component. If a stopping node builds it late, its skipped closers run next."""
         if self.built is None:
             self.built = self._context.copy().run(self._build)
             self._closers += reversed(self._skipped)
         return self.built
 
-    def add_closer(self, close: Callable[[_T], Awaitable[object]]) -> None:
+    def add_closer(self, close: Callable[[T], Awaitable[object]]) -> None:
         """Add a closer to the node's closers. It builds nothing."""
 
         async def close_if_built() -> None:

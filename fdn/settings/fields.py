@@ -7,7 +7,7 @@ import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from fdn.values.durations import NO_LIMIT_S, Duration, read_seconds
 from fdn.values.text import trim, unquote
@@ -33,8 +33,6 @@ _KINDS: Final[dict[object, str]] = {
     bool: "true or false",
     tuple[str, ...]: "a list of strings",
 }
-_T = TypeVar("_T", int, float)
-_Section = TypeVar("_Section")
 
 if TYPE_CHECKING:
 
@@ -48,9 +46,9 @@ else:
     Seconds = float
 
 
-def within(default: _T, low: _T, high: _T) -> _T:
+def within[T: (int, float)](default: T, low: T, high: T) -> T:
     """Declare a numeric field with its range. The result is typed as the number, which is what an instance holds."""
-    value: _T = dataclasses.field(default=default, metadata={"low": low, "high": high})
+    value: T = dataclasses.field(default=default, metadata={"low": low, "high": high})
     return value
 
 
@@ -70,7 +68,7 @@ def is_path(name: str) -> bool:
     return name.endswith(("_dir", "_file", "_topologies"))
 
 
-def with_absolute_paths(section: _Section) -> _Section:
+def with_absolute_paths[SectionT](section: SectionT) -> SectionT:
     """Return settings whose paths name the same files after a change of the working directory.
 
     Settings without a relative path are returned as they are.

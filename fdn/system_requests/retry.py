@@ -13,14 +13,13 @@ This module is not public API.
 import abc
 import math
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from fdn.errors import BadRequest, Conflict, Error, NotFound, is_outage, may_have_run
 from fdn.values.backoff import Backoff
 
 __all__ = ("RetryClock", "any_error", "with_retries")
 
-_T = TypeVar("_T")
 _BackoffSpec = Backoff | float | Callable[[Error], float]
 _BACKOFF: Final = Backoff(0.1, 1.0)
 
@@ -63,8 +62,8 @@ def any_error(error: Error) -> bool:
     return True
 
 
-async def with_retries(
-    attempt: Callable[[], Awaitable[_T]],
+async def with_retries[T](
+    attempt: Callable[[], Awaitable[T]],
     backoff: _BackoffSpec = _BACKOFF,
     *,
     when: Callable[[Error], object] = is_outage,
@@ -73,7 +72,7 @@ async def with_retries(
     on_retry: Callable[[Error], object] | None = None,
     is_read: bool = False,
     clock: RetryClock = _LOOP,
-) -> _T:
+) -> T:
     """Await `attempt()` until it succeeds, and return its result.
 
     Args:

@@ -26,7 +26,7 @@ The driver's duties, in order:
 import math
 import random
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, TypeVar, assert_never
+from typing import TYPE_CHECKING, assert_never
 
 from fdn.topologies.anti_entropy.interface import (
     AntiEntropyEffect,
@@ -59,8 +59,6 @@ if TYPE_CHECKING:
     from fdn.topologies.stats import AntiEntropyStats
 
 __all__ = ("AntiEntropy",)
-
-_Part = TypeVar("_Part")
 
 
 class AntiEntropy:
@@ -237,7 +235,7 @@ class AntiEntropy:
         # as many entries as a full `Listing` names
         return self._settings.parts_max * self._settings.list_entries_max
 
-    def _bounded(self, sender: NodeId, parts: tuple[_Part, ...]) -> tuple[_Part, ...]:
+    def _bounded[PartT](self, sender: NodeId, parts: tuple[PartT, ...]) -> tuple[PartT, ...]:
         """Return the first `parts_max` subtrees of a message, and schedule a follow-up round if there are more."""
         if len(parts) > self._settings.parts_max:
             self._defer(sender)

@@ -9,7 +9,7 @@ import contextlib
 import functools
 import os
 from collections.abc import AsyncIterator, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from fdn.bridge.bridge_end import STOPPING
 from fdn.bridge.tunnels.connection import TunnelConnection, TunnelLeg
@@ -31,8 +31,6 @@ _REPLY_S: Final = 5.0  # the timeout for each answer that begins a leg
 _DEAD_LEGS_S: Final = 10.0  # legs that are silent for this long are replaced, if their serving end answers a search
 _TOKEN_BYTES: Final = 16
 _FINAL: Final = (BadRequest, Conflict, Denied)  # the errors after which a connection cannot resume
-
-_T = TypeVar("_T")
 
 
 class _Call:
@@ -292,7 +290,7 @@ class CallingEnd(ListeningEnd):
         return f"{name}@{server.location.node}" if server.cluster == self.client.cluster else name
 
 
-async def _unless(ended: "asyncio.Future[Any]", work: Coroutine[Any, Any, _T]) -> _T | None:
+async def _unless[T](ended: "asyncio.Future[Any]", work: Coroutine[Any, Any, T]) -> T | None:
     """Return the result of `work`. If `ended` is done first, cancel the work, and return None."""
     task = start_task(work)
     try:

@@ -3,7 +3,7 @@
 A *position* counts the bytes of one direction of a connection. The end of file, or the reset, counts as one byte.
 """
 
-from typing import Final, NamedTuple, TypeAlias, TypeVar
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -26,8 +26,6 @@ __all__ = (
 MARK: Final = b""  # the end of file
 RESUMABLE: Final = "fdn-tunnel"  # the header of each call of a tunnel
 UNOPENED: Final = "unopened"  # the fact of an error with which the serving end refuses a new connection
-
-_T = TypeVar("_T")
 
 
 class Location(NamedTuple):
@@ -100,7 +98,7 @@ def decode(item: object) -> _Control:
     return message
 
 
-def expect(item: object, kind: type[_T], name: str) -> _T:
+def expect[T](item: object, kind: type[T], name: str) -> T:
     """Return a received item as a message of one type, or raise `BadRequest`."""
     try:
         return msgspec.convert(item, kind)

@@ -8,7 +8,7 @@ import hashlib
 import os
 import socket
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from fdn.bridge.bridge_end import UNSERVED_S, BridgeEnd
 from fdn.bridge.listeners import dial, listen
@@ -30,8 +30,6 @@ _CHUNK_BYTES: Final = 256 * 1024
 _DIAL_S: Final = 1.0  # the timeout for one address of a program
 _ACCEPT_PAUSE_S: Final = 0.1
 _CLOSING_S: Final = 0.5  # the last part of a stop, in which the programs answer their end of file
-
-_T = TypeVar("_T")
 
 
 class TunnelEnd(BridgeEnd, abc.ABC):
@@ -143,7 +141,7 @@ class ListeningEnd(TunnelEnd):
         for listener in self._listeners:
             listener.close()
 
-    async def _when_served(self, program: ProgramSocket, attempt: Callable[[], Awaitable[_T]]) -> _T:
+    async def _when_served[T](self, program: ProgramSocket, attempt: Callable[[], Awaitable[T]]) -> T:
         """Repeat an attempt to reach a server within `timeout`, while the program waits."""
         begun_at = self.loop.time()
 

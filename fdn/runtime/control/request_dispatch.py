@@ -3,25 +3,21 @@
 import functools
 import inspect
 from collections.abc import Awaitable, Callable
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from fdn.errors import NotFound
 from fdn.system_requests.typed import Request
 
 __all__ = ("dispatch", "handler_names", "responds_to")
 
-_A = TypeVar("_A")
-_Self = TypeVar("_Self")
-_RequestT = TypeVar("_RequestT")
+
+class _Marker[A](Protocol):
+    def __call__[SelfT, RequestT](
+        self, method: Callable[[SelfT, RequestT], Awaitable[A]], /
+    ) -> Callable[[SelfT, RequestT], Awaitable[A]]: ...
 
 
-class _Marker(Protocol[_A]):
-    def __call__(
-        self, method: Callable[[_Self, _RequestT], Awaitable[_A]], /
-    ) -> Callable[[_Self, _RequestT], Awaitable[_A]]: ...
-
-
-def responds_to(*kinds: type[Request[_A]]) -> _Marker[_A]:
+def responds_to[A](*kinds: type[Request[A]]) -> _Marker[A]:
     """Mark an `async def` method as the handler of these request classes.
 
     A type checker compares the method's return type with the reply type that the requests declare.
@@ -34,7 +30,7 @@ def responds_to(*kinds: type[Request[_A]]) -> _Marker[_A]:
     return mark
 
 
-async def dispatch(request: Request[_A], *responders: object) -> _A:
+async def dispatch[A](request: Request[A], *responders: object) -> A:
     """Call the marked method of the first responder that handles the request's class, and return its result.
 
     Raises:
@@ -43,7 +39,7 @@ async def dispatch(request: Request[_A], *responders: object) -> _A:
     for responder in responders:
         kind: type = type(responder)
         if name := handler_names(kind).get(type(request)):
-            reply: _A = await getattr(responder, name)(request)
+            reply: A = await getattr(responder, name)(request)
             return reply
     raise NotFound(f"this node does not answer {request.NAME} here", reason="unknown_request")
 

@@ -23,28 +23,26 @@ import collections
 import functools
 import math
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from fdn.topologies.swim import Tick
 
 __all__ = ("CorePump", "DrivenCore", "ProtocolCore")
 
-_Input = TypeVar("_Input", contravariant=True)
-_Effect = TypeVar("_Effect", covariant=True)
 _TIMER_DELAY_S_MIN = 0.001  # so that a core with an overdue deadline cannot keep the loop from reading its sockets
 # The loop counts as late when a timer is overdue by this much.
 _LATE_S = 0.05
 
 
-class ProtocolCore(Protocol[_Input, _Effect]):
+class ProtocolCore[InputT, EffectT](Protocol):
     """A sans-I/O state machine, which maps an input and the time to effects. Every core accepts `Tick`."""
 
-    def handle(self, input: _Input, now: float, /) -> Sequence[_Effect]: ...
+    def handle(self, input: InputT, now: float, /) -> Sequence[EffectT]: ...
 
     def next_deadline(self) -> float | None: ...
 
 
-class DrivenCore(Generic[_Input]):
+class DrivenCore[InputT]:
     """One core that a `CorePump` drives, with the methods that feed it.
 
     Args:
@@ -77,18 +75,18 @@ class DrivenCore(Generic[_Input]):
         self._carry_out = carry_out
         self._after = after
 
-    def feed(self, input: _Input) -> None:
+    def feed(self, input: InputT) -> None:
         """Queue an input behind those that the pump is processing. An idle pump processes it at once."""
         self._pump.run(lambda: self.feed_now(input))
 
-    def feed_now(self, input: _Input) -> None:
+    def feed_now(self, input: InputT) -> None:
         """Process an input and its effects at once, ahead of the queue. Call it only inside a step of the pump."""
         self.is_fed = True
         for effect in self.core.handle(input, self._pump.loop.time()):
             self._carry_out(effect)
         self._after()
 
-    def feed_all_now(self, inputs: Iterable[_Input]) -> None:
+    def feed_all_now(self, inputs: Iterable[InputT]) -> None:
         """Process several inputs as `feed_now` does, and call `after` only once."""
         now = self._pump.loop.time()
         for input in inputs:
@@ -125,14 +123,14 @@ class CorePump:
         self._timer: asyncio.TimerHandle | None = None
         self._is_rearm_due = False  # whether a call of `set_timer` is scheduled
 
-    def drive(
+    def drive[InputT, EffectT](
         self,
-        core: ProtocolCore[_Input, _Effect],
-        carry_out: Callable[[_Effect], None],
+        core: ProtocolCore[InputT, EffectT],
+        carry_out: Callable[[EffectT], None],
         after: Callable[[], None] = lambda: None,
         on_late: Callable[[float], float] | None = None,
         slack_s: float = 0.0,
-    ) -> DrivenCore[_Input]:
+    ) -> DrivenCore[InputT]:
         """Register a core, and return the object that feeds it; see `DrivenCore`.
 
         Args:
@@ -140,7 +138,7 @@ class CorePump:
                 Returns how long to defer the core's ticks, so that pending replies are read first.
             slack_s: How long a tick may wait for the timer of another core, which saves a wake-up.
         """
-        driven: DrivenCore[_Input] = DrivenCore(self, core, carry_out, after, on_late)
+        driven: DrivenCore[InputT] = DrivenCore(self, core, carry_out, after, on_late)
         driven.slack_s = slack_s
         self._driven.append(driven)
         return driven

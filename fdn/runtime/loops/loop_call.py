@@ -3,17 +3,15 @@
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from fdn.errors import Unreachable
 from fdn.scopes.background import settle, start_task
 
 __all__ = ("run_on", "run_there")
 
-T = TypeVar("T")
 
-
-async def run_on(loop: asyncio.AbstractEventLoop, make: Callable[[], Coroutine[Any, Any, T]], timeout_s: float) -> T:
+async def run_on[T](loop: asyncio.AbstractEventLoop, make: Callable[[], Coroutine[Any, Any, T]], timeout_s: float) -> T:
     """Run a coroutine on `loop`, which may be the current loop, and await its result.
 
     Args:
@@ -37,7 +35,7 @@ async def run_on(loop: asyncio.AbstractEventLoop, make: Callable[[], Coroutine[A
         return await run_there(loop, run())
 
 
-async def run_there(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
+async def run_there[T](loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on another thread's loop. It costs half as much as `asyncio.run_coroutine_threadsafe`.
 
     Raises:

@@ -9,7 +9,7 @@ import contextlib
 import contextvars
 import threading
 from collections.abc import Callable, Coroutine
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from fdn.metrics.interpreter_pauses import WatchingSelector
 from fdn.scopes.background import cancel_all, done_within
@@ -17,7 +17,6 @@ from fdn.values.monotonic_clock import monotonic
 
 __all__ = ("InlinePlane", "PlaneHost", "PlaneLoop", "PlaneThread", "RealTimeLoop")
 
-T = TypeVar("T")
 _EMPTY = contextvars.Context()
 
 
@@ -30,10 +29,10 @@ class PlaneHost(Protocol):
     def post(self, function: Callable[..., None], *arguments: Any) -> None:
         """Schedule a call on the plane's loop, in order, from any thread. It is dropped if the loop has ended."""
 
-    async def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the plane's loop, and await its result."""
 
-    async def call(self, function: Callable[[], T]) -> T:
+    async def call[T](self, function: Callable[[], T]) -> T:
         """Call a plain function on the plane's loop, and await its result."""
 
     async def close(self, timeout_s: float) -> bool:
@@ -50,10 +49,10 @@ class InlinePlane:
         if not self.loop.is_closed():
             self.loop.call_soon_threadsafe(function, *arguments)
 
-    async def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         return await coroutine
 
-    async def call(self, function: Callable[[], T]) -> T:
+    async def call[T](self, function: Callable[[], T]) -> T:
         return function()
 
     async def close(self, timeout_s: float) -> bool:
@@ -96,10 +95,10 @@ class PlaneThread:
         except RuntimeError:
             pass  # the loop is closed, so there is no receiver
 
-    async def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, self.loop))
 
-    async def call(self, function: Callable[[], T]) -> T:
+    async def call[T](self, function: Callable[[], T]) -> T:
         async def there() -> T:
             return function()
 

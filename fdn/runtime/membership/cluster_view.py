@@ -3,7 +3,6 @@
 import types
 import zlib
 from collections.abc import Callable, Iterable, Mapping
-from typing import TypeVar
 
 import msgspec
 
@@ -15,7 +14,6 @@ from fdn.topologies.records import Record, RecordsSettings
 
 __all__ = ("DecodedRecords", "make_view")
 
-_T = TypeVar("_T")
 _LIVE = (swim.Status.ALIVE, swim.Status.SUSPECT)
 _BIN_MARKS = (b"\xc4", b"\xc5", b"\xc6")  # the first byte of a MessagePack bin: compressed offers
 _record_decoder = msgspec.msgpack.Decoder(NodeRecord)
@@ -149,7 +147,7 @@ def make_view(
     )
 
 
-def _copied(mapping: Mapping[str, _T]) -> dict[str, _T]:
+def _copied[T](mapping: Mapping[str, T]) -> dict[str, T]:
     """Copy a mapping. For a proxy, `copy` is faster than `dict`, which would read it key by key."""
     return mapping.copy() if isinstance(mapping, types.MappingProxyType) else dict(mapping)
 

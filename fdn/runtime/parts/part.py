@@ -5,7 +5,7 @@ control plane's loop, or on the user's loop.
 """
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from fdn.errors import NotFound, Overloaded
 from fdn.runtime.parts.hand_over import PendingMove, StopSafety
@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     from fdn.warnings.problems import Problem
 
 __all__ = ("Part",)
-
-_A = TypeVar("_A")
 
 
 class Part:
@@ -81,7 +79,7 @@ class Part:
     async def close(self) -> None:
         """Release all resources. The host also calls this after a `start` that failed."""
 
-    async def respond(self, request: "Request[_A]", timeout_s: float | None) -> _A:
+    async def respond[A](self, request: "Request[A]", timeout_s: float | None) -> A:
         """Handle a typed request with the method that `@responds_to` marks. The permission has been checked.
 
         `timeout_s` is how long the node's own handle waits, and None for any other requester.
@@ -90,11 +88,11 @@ class Part:
 
         return await dispatch(request, self)
 
-    async def respond_without_notes(self, request: "Request[_A]") -> _A:
+    async def respond_without_notes[A](self, request: "Request[A]") -> A:
         """Handle a typed request of a client without the feature `notes`, whose exit cannot reach into bins."""
         from fdn.system_requests.typed import packed_without_notes
 
-        reply: _A = packed_without_notes(await self.respond(request, None), request.PACKED)
+        reply: A = packed_without_notes(await self.respond(request, None), request.PACKED)
         return reply
 
     def stats(self) -> Any:

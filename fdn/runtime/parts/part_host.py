@@ -21,7 +21,7 @@ import errno
 import functools
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -53,7 +53,6 @@ _log = logging.getLogger(__name__)
 _EARLY_MAX: Final = 256
 # Between two attempts to import a part while the process lacks file descriptors.
 _DESCRIPTORS_S: Final = 0.5
-_T = TypeVar("_T")
 
 
 class PartHost:
@@ -132,12 +131,12 @@ class PartHost:
         is_here = declared.plane == "data" and asyncio.get_running_loop() is self._kernel.loop
         return await self._run("control", self._load(name, resolve(declared.module) if is_here else None))
 
-    async def respond(self, name: str, request: "Request[_T]", timeout_s: float | None = None) -> _T:
+    async def respond[T](self, name: str, request: "Request[T]", timeout_s: float | None = None) -> T:
         """Let a part handle a typed request, on the loop of its plane."""
         part: Part = self._started.get(name) or await self.load(name)
         return await self._run(part.declared.plane, self._while_open(name, lambda: part.respond(request, timeout_s)))
 
-    async def _while_open(self, name: str, respond: Callable[[], Awaitable[_T]]) -> _T:
+    async def _while_open[T](self, name: str, respond: Callable[[], Awaitable[T]]) -> T:
         """Return a part's reply. A part that is closed, or closes meanwhile, never says that something is missing."""
         if name in self._closed:
             raise Unreachable(f"this node stops, and has closed its part {name}", hint="use another node")
@@ -334,7 +333,7 @@ class PartHost:
         part = self._started.get(name) or await self._load_for_request(name)
         return await self._while_open(name, lambda: part.handle_request(request, payload))
 
-    async def _read_and_respond(self, name: str, kind: "type[Request[_T]]", payload: Any, is_client: bool) -> _T:
+    async def _read_and_respond[T](self, name: str, kind: "type[Request[T]]", payload: Any, is_client: bool) -> T:
         request = kind.from_client(payload) if is_client else kind.from_payload(payload)
         if name not in self._started:
             await self._load_for_request(name)
@@ -449,7 +448,7 @@ class PartHost:
         except Exception as error:
             _report(part, error)
 
-    async def _run(self, plane: str, work: Coroutine[Any, Any, _T]) -> _T:
+    async def _run[T](self, plane: str, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the loop of a plane: "data" is the user's loop, and "control" is the control plane's."""
         loop = self._kernel.loop if plane == "data" else self._kernel.host.loop
         if loop is asyncio.get_running_loop():

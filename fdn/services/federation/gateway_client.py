@@ -9,7 +9,7 @@ the remote cluster does not accept, and `accepted` those that this cluster does 
 """
 
 from collections.abc import AsyncIterable, Awaitable, Callable, Mapping
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -32,7 +32,6 @@ from fdn.transports.wire.envelope import MetaKey
 
 __all__ = ("ENCODED", "FederationClient", "SentEvent", "accepted", "inlined")
 
-T = TypeVar("T")
 _POLL_S: Final = 0.05
 _CONNECT_S_MAX: Final = 60.0
 _STORE_TIMEOUT_S: Final = 30.0  # for a remote stream, including the wait behind earlier events
@@ -197,7 +196,7 @@ class FederationClient(Client):
         """Return an fdn error unchanged. The gateway only relays calls, so their errors keep `retryable`."""
         return error if isinstance(error, Error) else super()._failure(error)
 
-    async def _run_steps(self, steps: Steps[T], *, ends_quietly: bool = False) -> T:
+    async def _run_steps[T](self, steps: Steps[T], *, ends_quietly: bool = False) -> T:
         return await super()._run_steps(self._unless_abandoned(steps), ends_quietly=ends_quietly)
 
     def _is_for_connection(self, wait: Wait) -> bool:
@@ -205,7 +204,7 @@ class FederationClient(Client):
         unready = (it for it in connection.links.values() if not it.ready or connection.phase is not Phase.READY)
         return wait.signal is connection.changed or any(wait.signal in it.send_queue.waiters for it in unready)
 
-    def _unless_abandoned(self, steps: Steps[T]) -> Steps[T]:
+    def _unless_abandoned[T](self, steps: Steps[T]) -> Steps[T]:
         """Run the steps of an operation, but fail it if it waits for a connection after `abandon`."""
         try:
             while True:
