@@ -23,6 +23,7 @@ __all__ = (
     "Output",
     "Printer",
     "escape_unencodable",
+    "json_text",
     "jsonable",
     "note",
     "printable",
@@ -168,6 +169,11 @@ def jsonable(value: Any) -> Any:
 
         return jsonable(listed(value))
     return value
+
+
+def json_text(value: Any) -> str:
+    """Return a payload as one line of JSON, in the forms of `--json`: bytes are Base64."""
+    return json.dumps(jsonable(value), default=_plain, ensure_ascii=False)
 
 
 def _key(key: Any) -> str:

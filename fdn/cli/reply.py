@@ -16,7 +16,7 @@ from fdn.cli.call_payloads import read_payload
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
-from fdn.cli.output import Output, Printer, jsonable, note, printable
+from fdn.cli.output import Output, Printer, json_text, jsonable, note, printable
 from fdn.client.handlers import ClientContext
 from fdn.errors import DeadlineExceeded, Error
 
@@ -118,7 +118,7 @@ class ReplyProgram:
         try:
             done = subprocess.run(
                 self._words,
-                input=json.dumps(jsonable(payload), default=repr).encode(),
+                input=json_text(payload).encode(),
                 capture_output=True,
                 env=_environment(context),
                 timeout=left_s,
@@ -204,12 +204,10 @@ class _Replier:
         self._ended.set()
 
     def _print_request(self, payload: Any, context: ClientContext) -> None:
-        payload = jsonable(payload)
         if self._invocation.is_json:
-            record = {**context._asdict(), "payload": payload}
+            record = {**context._asdict(), "payload": jsonable(payload)}
             del record["deadline_at"]
             Printer(Output.NDJSON).emit(record)
             return
-        shown = json.dumps(payload, default=repr, ensure_ascii=False)
-        sys.stdout.write(printable(f"{context.target}  {shown}") + "\n")
+        sys.stdout.write(printable(f"{context.target}  {json_text(payload)}") + "\n")
         sys.stdout.flush()

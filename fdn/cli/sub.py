@@ -2,7 +2,6 @@
 
 import contextlib
 import itertools
-import json
 import sys
 from typing import Any
 
@@ -12,7 +11,7 @@ from fdn.cli.call_payloads import write_value
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
-from fdn.cli.output import Output, Printer, jsonable, note, printable
+from fdn.cli.output import Output, Printer, json_text, jsonable, note, printable
 
 __all__ = ("command",)
 
@@ -78,7 +77,7 @@ def _show(invocation: Invocation, event: dict[str, Any], headers_only: bool, raw
         write_value(invocation, event["payload"], raw=True)
         return
     headers = " ".join(f"{name}:{value}" for name, value in sorted(event["headers"].items()))
-    payload = json.dumps(event["payload"], default=repr, ensure_ascii=False) if "payload" in event else ""
+    payload = json_text(event["payload"]) if "payload" in event else ""
     line = "  ".join(filter(None, (event["subject"], headers, payload)))
     sys.stdout.write(printable(line) + "\n")
     sys.stdout.flush()

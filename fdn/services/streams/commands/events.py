@@ -1,6 +1,5 @@
 """The command `fdn events`: the timeline of one business key or trace."""
 
-import json
 from typing import Any, Final
 
 import click
@@ -9,7 +8,7 @@ from fdn.cli.cluster_queries import format_clock, format_milliseconds, format_ru
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
-from fdn.cli.output import Column, jsonable, note
+from fdn.cli.output import Column, json_text, jsonable, note
 from fdn.cli.time_options import time_option
 from fdn.errors import NotFound
 
@@ -72,5 +71,5 @@ def tell(invocation: Invocation, /, key: str, since: str, limit: int) -> None:
 def _detail(row: dict[str, Any]) -> str:
     if row["kind"] != "stored":
         return str(row["error"] or row["note"] or "ok")
-    payload = json.dumps(row["payload"], default=repr, ensure_ascii=False)
+    payload = json_text(row["payload"])
     return f"{row['stream']}/{row['sequence']} {payload if len(payload) <= 80 else payload[:77] + '...'}"

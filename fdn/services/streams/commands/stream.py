@@ -1,7 +1,6 @@
 """`fdn stream`: declare durable streams, and read their events."""
 
 import itertools
-import json
 import sys
 import time
 from collections.abc import Callable
@@ -16,7 +15,7 @@ from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, cluster_options, stacked
-from fdn.cli.output import Column, Output, Printer, note
+from fdn.cli.output import Column, Output, Printer, json_text, note
 from fdn.cli.time_options import time_option
 from fdn.errors import NoQuorum, NotFound
 from fdn.services.streams.commands.groups import GROUP_COLUMNS, consumer, dead, event_record, groups_of
@@ -276,7 +275,7 @@ def replay(invocation: Invocation, /, source: str, count: int | None, raw: bool,
             elif invocation.is_json:
                 Printer(Output.NDJSON).emit(event)
             else:
-                payload = json.dumps(event["payload"], default=repr, ensure_ascii=False)
+                payload = json_text(event["payload"])
                 echo(
                     f"{event['stream']}/{event['sequence']}  {format_clock(event['at'])}  {event['subject']}  {payload}"
                 )

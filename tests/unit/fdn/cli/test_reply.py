@@ -107,6 +107,10 @@ def test_a_program_gets_payload_and_environment() -> None:
     assert command.reply({"a": "\xe9"}, CONTEXT) == [{"a": "\xe9"}, "text.upper", "n2-id", "blue", "z"]
 
 
+def test_a_program_gets_bytes_as_base64() -> None:
+    assert ReplyProgram("cat").reply({"image": b"raw"}, CONTEXT) == {"image": "cmF3"}
+
+
 def test_input_that_is_not_json_is_text() -> None:
     assert ReplyProgram("echo two words").reply(None, CONTEXT) == "two words"
     assert ReplyProgram("true").reply(None, CONTEXT) == ""

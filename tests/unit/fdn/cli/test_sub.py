@@ -38,7 +38,7 @@ def _events(world: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_line_for_each_event(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["sub", "a.>", "--count", "3"]) == 0
     out, err = capsys.readouterr()
-    assert out.splitlines() == ['a.b  {"x": 1}', "a.c  a:b tenant:blue  \"b'raw'\"", "a.d  null"]
+    assert out.splitlines() == ['a.b  {"x": 1}', 'a.c  a:b tenant:blue  "cmF3"', "a.d  null"]
     assert err.splitlines() == [
         "subscribed to a.> at n1",
         "these members have not confirmed the subscription yet: n3",
