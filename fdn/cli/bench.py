@@ -9,18 +9,7 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from fdn.cli import (
-    bench_config,
-    bench_consensus,
-    bench_dashboard,
-    bench_loads,
-    bench_lock,
-    bench_lookup,
-    bench_services,
-    bench_streams,
-    bench_switch,
-    bench_telemetry,
-)
+from fdn.cli import bench_consensus, bench_loads, bench_services, bench_telemetry
 from fdn.cli.bench_options import (
     BenchReporter,
     note_ignored_settings,
@@ -107,18 +96,7 @@ def _note_ignored_settings(status: int | None) -> int | None:
     return status
 
 
-for _command in (
-    *bench_loads.COMMANDS,
-    *bench_consensus.COMMANDS,
-    *bench_services.COMMANDS,
-    bench_lock.command,
-    bench_lookup.command,
-    bench_streams.command,
-    bench_switch.command,
-    bench_telemetry.command,
-    bench_config.command,
-    bench_dashboard.command,
-):
+for _command in (*bench_loads.COMMANDS, *bench_consensus.COMMANDS, *bench_services.COMMANDS, *bench_telemetry.COMMANDS):
     command.add_command(_command)
 
 
@@ -139,7 +117,6 @@ def cast(invocation: Invocation, /, **options: Any) -> int:
     from fdn.bench.cast import measure_cast
 
     reporter = BenchReporter.from_options(options)
-    # `from_options` has removed its own options, so the rest are those of the plan.
     result = measure_cast(_plan(invocation, **options))
     return reporter.emit(
         invocation, result, lambda: _report(invocation, result, ("messages_per_s", "sent", "lost", "wire_bytes"))

@@ -75,12 +75,9 @@ def _mixed(invocation: Invocation, /, duration: float, peers: tuple[str, ...], s
     """
     from fdn.bench.mixed import MixedPlan, measure_mixed
 
-    plan: Any = MixedPlan(
-        duration_s=_checked_duration(invocation, duration), peers=("b0", *peers), say=progress(), **load
-    )
+    plan = MixedPlan(duration_s=_checked_duration(invocation, duration), peers=("b0", *peers), say=progress(), **load)
     result = measure_mixed(plan)
-    # The commands of this module have no `--baseline`, so `baseline` is None and `floor` is unused.
-    status = BenchReporter(save, None, 0.0).emit(invocation, result, lambda: _show_mixed(invocation, result))
+    status = BenchReporter(save).emit(invocation, result, lambda: _show_mixed(invocation, result))
     if not invocation.is_json:
         for name, reason in result["skipped"].items():
             note(f"{name} was not measured: {reason}")
@@ -154,7 +151,7 @@ def _overload(
         raise click.BadParameter(f"{work:g} s: expected 1us to 1s", param_hint="--work")
     if not 0.01 <= deadline <= 60.0:
         raise click.BadParameter(f"{deadline:g} s: expected 10ms to 60s", param_hint="--deadline")
-    plan: Any = OverloadPlan(
+    plan = OverloadPlan(
         duration_s=_checked_duration(invocation, duration),
         work_s=work,
         deadline_s=deadline,
@@ -163,7 +160,7 @@ def _overload(
         **load,
     )
     result = measure_overload(plan)
-    return BenchReporter(save, None, 0.0).emit(invocation, result, lambda: _show_overload(invocation, result))
+    return BenchReporter(save).emit(invocation, result, lambda: _show_overload(invocation, result))
 
 
 def _show_overload(invocation: Invocation, result: Mapping[str, Any]) -> None:
@@ -205,11 +202,11 @@ def _large(invocation: Invocation, /, duration: float, save: Path | None, **load
     """
     from fdn.bench.large import LargePlan, measure_large
 
-    plan: Any = LargePlan(duration_s=_checked_duration(invocation, duration), say=progress(), **load)
+    plan = LargePlan(duration_s=_checked_duration(invocation, duration), say=progress(), **load)
     result = measure_large(plan)
     keys = ("mb_s", "lowest", "highest", "to_raw", "sent", "received")
     columns = (Column("size", show=format_size), Column("kind"), *(Column(key, show=number) for key in keys))
-    return BenchReporter(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(result["rows"], *columns))
+    return BenchReporter(save).emit(invocation, result, lambda: invocation.emit(result["rows"], *columns))
 
 
 @examples("fdn bench shared", "fdn bench shared --sizes 1MiB --handles 1MiB,256MiB --json")
@@ -243,12 +240,12 @@ def _shared(invocation: Invocation, /, duration: float, save: Path | None, **loa
 
     if any(each % 8 for each in load["sizes"]):
         raise click.BadParameter("expected multiples of 8: the receiver sums 8-byte words", param_hint="--sizes")
-    plan: Any = SharedPlan(duration_s=_checked_duration(invocation, duration), say=progress(), **load)
+    plan = SharedPlan(duration_s=_checked_duration(invocation, duration), say=progress(), **load)
     result = measure_shared(plan)
     rows = [*result["rows"], *({"kind": "handle", **row} for row in result["handles"])]
     keys = ("mb_s", "lowest", "highest", "to_raw", "sent", "received", "p50_us", "p99_us")
     columns = (Column("size", show=format_size), Column("kind"), *(Column(key, show=number) for key in keys))
-    return BenchReporter(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(rows, *columns))
+    return BenchReporter(save).emit(invocation, result, lambda: invocation.emit(rows, *columns))
 
 
 @examples("fdn bench blob", "fdn bench blob --cuts 2", "fdn bench blob --size 64MiB --times 1 --json")
@@ -271,7 +268,7 @@ def _blob(invocation: Invocation, /, save: Path | None, **load: Any) -> int:
     """
     from fdn.bench.blob import BlobPlan, measure_blob
 
-    plan: Any = BlobPlan(say=progress(), **load)
+    plan = BlobPlan(say=progress(), **load)
     result = measure_blob(plan)
     rows = [
         {"way": way, "mb_s": of["mb_s"], "whole": of.get("whole")}
@@ -284,7 +281,7 @@ def _blob(invocation: Invocation, /, save: Path | None, **load: Any) -> int:
     columns = [Column("way"), *(Column(key, show=number) for key in keys)]
     if plan.cuts:
         columns.append(Column("whole"))
-    return BenchReporter(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(rows, *columns))
+    return BenchReporter(save).emit(invocation, result, lambda: invocation.emit(rows, *columns))
 
 
 @examples("fdn bench load", "fdn bench load --nodes 3 --load 0.8 --json")
@@ -318,12 +315,12 @@ def _load(invocation: Invocation, /, duration: float, save: Path | None, **load:
     """
     from fdn.bench.load import LoadPlan, measure_load
 
-    plan: Any = LoadPlan(duration_s=_checked_duration(invocation, duration), say=progress(), **load)
+    plan = LoadPlan(duration_s=_checked_duration(invocation, duration), say=progress(), **load)
     result = measure_load(plan)
     rows = [{"beside": state, **result[state]} for state in ("quiet", "bulk", "by_rate")]
     keys = ("offered_per_s", "busy", "p50_us", "p99_us", "p999_us", "max_us", "bulk_mb_s")
     columns = (Column("beside"), *(Column(key, show=number) for key in keys))
-    status = BenchReporter(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(rows, *columns))
+    status = BenchReporter(save).emit(invocation, result, lambda: invocation.emit(rows, *columns))
     if not invocation.is_json:
         capacity = result["capacity_per_s"]
         note(f"{plan.nodes} nodes keep up with {capacity:,} calls a second")

@@ -106,7 +106,7 @@ class BenchReporter:
         floor: The lowest acceptable ratio of a rate to its baseline.
     """
 
-    def __init__(self, save: Path | None, baseline: dict[str, Any] | None, floor: float) -> None:
+    def __init__(self, save: Path | None, baseline: dict[str, Any] | None = None, floor: float = 0.0) -> None:
         self._save = save
         self._baseline = baseline
         self._floor = floor
@@ -132,8 +132,7 @@ class BenchReporter:
             invocation.emit(result if self._baseline is None else {**result, "baseline": rows})
         else:
             show()
-        for row in rows:
-            if not invocation.is_json:
+            for row in rows:
                 note(f"{row['figure']}: {row['before']:,.0f} before, {row['now']:,.0f} now ({row['ratio']:.2f})")
         is_missed = any(row["ratio"] < self._floor for row in rows)
         if self._baseline is not None and not rows:

@@ -1,4 +1,4 @@
-"""`fdn bench balance` and `storm`: benchmarks of load balancing and resilience policies with slow instances."""
+"""`fdn bench balance`, `storm`, `lookup` and `switch`: benchmarks of routing, with slow or changing members."""
 
 from pathlib import Path
 from typing import Any, Final
@@ -7,10 +7,20 @@ import click
 
 from fdn.cli.bench_options import BenchReporter, bench_options, check_duration, number, progress
 from fdn.cli.examples import examples
+from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, duration
 from fdn.cli.output import Column, note
 
 __all__ = ("COMMANDS",)
+
+_KINDS: Final = {
+    "name": "instances of a service",
+    "capability": "instances of any service, by what they can do",
+    "route": "where a call may go",
+    "fresh_name": "the first look-up after a change of that service",
+    "fresh_capability": "the same, by what it can do",
+    "change": "taking in a change",
+}
 
 
 @examples("fdn bench balance", "fdn bench balance --instances 3 --slow 20 --json")
@@ -40,13 +50,13 @@ def _balance(invocation: Invocation, /, duration: float, save: Path | None, **lo
     from fdn.bench.balance import BalancePlan, measure_balance
 
     check_duration(duration)
-    plan: Any = BalancePlan(duration_s=duration, say=progress(), **load)
+    plan = BalancePlan(duration_s=duration, say=progress(), **load)
     result = measure_balance(plan)
     picks = {row["balance"]: row for row in result["picks"]}
     rows = [{**picks.get(row["balance"], {}), **row} for row in result["rows"]]
     keys = ("count", "mean_us", "p50_us", "p90_us", "p99_us", "slow_share", "failed", "max_to_mean", "us")
     columns = (Column("balance"), *(Column(key, show=number) for key in keys))
-    return BenchReporter(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(rows, *columns))
+    return BenchReporter(save).emit(invocation, result, lambda: invocation.emit(rows, *columns))
 
 
 @examples("fdn bench storm", "fdn bench storm --slow 10 --json")
@@ -75,7 +85,7 @@ def _storm(invocation: Invocation, /, duration: float, save: Path | None, **load
     from fdn.bench.retry_storm import StormPlan, measure_storm
 
     check_duration(duration)
-    plan: Any = StormPlan(storm_s=duration, say=progress(), **load)
+    plan = StormPlan(storm_s=duration, say=progress(), **load)
     result = measure_storm(plan)
     keys = ("calm_per_s", "storm_per_s", "could_do_per_s", "begun_per_s", "recovery_s")
     columns = (Column("policy"), *(Column(key, show=number) for key in keys))
@@ -84,7 +94,83 @@ def _storm(invocation: Invocation, /, duration: float, save: Path | None, **load
         invocation.emit(result["rows"], *columns)
         note(f"{plan.rate:,.0f} calls a second; medians of {plan.rounds} rounds")
 
-    return BenchReporter(save, None, 0.0).emit(invocation, result, show)
+    return BenchReporter(save).emit(invocation, result, show)
 
 
-COMMANDS: Final = (_balance, _storm)
+@examples("fdn bench lookup", "fdn bench lookup --services 100 --instances 10000 --json")
+@click.command("lookup")
+@bench_options
+@click.option("--services", type=click.IntRange(1, 10_000), default=100, show_default=True, help="Number of services.")
+@click.option(
+    "--instances",
+    type=click.IntRange(1, 1_000_000),
+    default=10_000,
+    show_default=True,
+    help="Total number of instances.",
+)
+@click.option(
+    "--changes",
+    type=click.FloatRange(0.1, 10_000),
+    default=100,
+    show_default=True,
+    help="Instance changes per second.",
+)
+@click.option("--duration", type=duration, default="5s", show_default=True)
+def _lookup(invocation: Invocation, /, save: Path | None, changes: float, duration: float, **sizes: int) -> int:
+    """Look up services among many instances in one node's memory, while some of them change.
+
+    Every node of a simulated cluster has one instance of each service. A separate thread applies the changes, as a
+    node's control plane does.
+    """
+    from fdn.bench.lookup import LookupPlan, measure_lookups
+
+    result = measure_lookups(LookupPlan(changes_per_s=changes, duration_s=duration, **sizes))
+    rows: list[dict[str, Any]] = [{"what": label, **result[kind]} for kind, label in _KINDS.items()]
+    times = (Column(key, show=lambda us: f"{us:,.1f}") for key in ("p50_us", "p99_us", "p999_us", "max_us"))
+    status = BenchReporter(save).emit(
+        invocation, result, lambda: invocation.emit(rows, Column("what", " "), Column("count"), *times)
+    )
+    if not invocation.is_json:
+        note(f"{result['instances']} instances of {result['services']} services; {result['changed']} changed meanwhile")
+    return status
+
+
+@examples("fdn bench switch --rounds 3", "fdn bench switch --nodes 12 --json")
+@click.command("switch")
+@bench_options
+@click.option(
+    "--nodes", type=click.IntRange(2, 64), default=8, show_default=True, help="Number of nodes, all in one process."
+)
+@click.option(
+    "--rounds",
+    type=click.IntRange(1, 1000),
+    default=20,
+    show_default=True,
+    help="Number of rounds, three switches each.",
+)
+@click.option(
+    "--rate",
+    type=click.FloatRange(1, 10_000),
+    default=200,
+    show_default=True,
+    help="Casts, and events, that each node sends a second.",
+)
+def _switch(invocation: Invocation, /, save: Path | None, **load: Any) -> int:
+    """Switch a cluster's topology repeatedly under traffic.
+
+    A round goes from full mesh to HyParView to client-server and back. Every message is numbered and sent at most once;
+    lost, duplicated and reordered messages are counted. Exit status 10 if there are any, if no message arrived,
+    or if a switch was rolled back.
+    """
+    from fdn.bench.switching import SwitchPlan, measure_switches
+
+    result = measure_switches(SwitchPlan(say=progress(), **load))
+    shown = {key: value for key, value in result.items() if key != "switches"}
+    BenchReporter(save).emit(invocation, result, lambda: invocation.emit(shown))
+    bad = sum(result[key] for key in ("lost", "duplicated", "reordered", "errors", "given_up"))
+    if not invocation.is_json:
+        note(f"{len(result['switches'])} changes, the slowest in {result['slowest_s']:.2f} s")
+    return ExitCode.TARGET_MISSED if bad or not result["received"] else ExitCode.OK
+
+
+COMMANDS: Final = (_balance, _storm, _lookup, _switch)
