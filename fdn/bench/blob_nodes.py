@@ -61,7 +61,6 @@ async def taker(endpoint: str, join: str, shared: bool) -> None:
     async with Node(settings=_settings("taker", endpoint, shared, join)) as node:
 
         async def carry_out(command: dict[str, Any]) -> dict[str, Any]:
-            # The key "order" holds the name of the command.
             if command["order"] == "make":
                 made.append(await node.call("bench.make", command["size"], returns=fdn.Blob, timeout=_TIMEOUT_S))
                 return {"size": made[-1].size}

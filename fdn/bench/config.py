@@ -102,7 +102,6 @@ async def member(join: str, voters: int, data_dir: str) -> None:
         settings=settings_of("tcp://127.0.0.1:0", join, voters, data_dir=data_dir, expect=voters if voters > 1 else 0)
     ) as node:
         commands = _Commands(node)
-        # The key "order" holds the name of the command; the other keys are its arguments.
         await serve_commands_async({"endpoint": node.endpoint}, lambda it: getattr(commands, it.pop("order"))(**it))
 
 

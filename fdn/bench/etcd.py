@@ -79,7 +79,6 @@ def writer(port: int) -> None:
             "latency": connection.put_sequentially,
             "many": connection.put_concurrently,
         }
-        # The key "order" holds the name of the command; the other keys are its arguments.
         serve_commands({}, lambda command: work[command.pop("order")](**command))
 
 

@@ -22,7 +22,6 @@ def locker(port: int) -> None:
     """In a worker: acquire etcd locks on the controller's commands."""
     with GrpcConnection(port) as connection:
         work: dict[str, Callable[..., dict[str, Any]]] = {"alone": _uncontended, "contended": _contended}
-        # The key "order" holds the name of the command; the other keys are its arguments.
         serve_commands({}, lambda command: work[command.pop("order")](connection, **command))
 
 

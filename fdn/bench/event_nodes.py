@@ -87,7 +87,6 @@ async def subscriber(endpoint: str, join: str, key_file: str = "") -> None:
     """Join the publisher, and subscribe on the controller's commands."""
     async with node_or_client("", endpoint, join, key_file) as node:
         readers = _Readers(node)
-        # The key "order" holds the name of the command; the other keys are its arguments.
         await serve_commands_async({}, lambda command: getattr(readers, command.pop("order"))(**command))
         await readers.unsubscribe()
 
@@ -95,18 +94,13 @@ async def subscriber(endpoint: str, join: str, key_file: str = "") -> None:
 async def publisher(endpoint: str, join: str = "", key_file: str = "") -> None:
     """Publish events on the controller's commands."""
     async with node_or_client("publisher", endpoint, join, key_file) as node:
-        source = _Source(node)
-        await serve_commands_async({"endpoint": node.endpoint}, lambda command: source.publish(**command))
+        await serve_commands_async({"endpoint": node.endpoint}, lambda command: _publish(node, **command))
 
 
-class _Source:
-    def __init__(self, node: Node) -> None:
-        self._node = node
-
-    async def publish(self, order: str, size: int, seconds: float, count: int | None) -> dict[str, Any]:
-        data, publish, number = bytes(size), self._node.publish, -1
-        used_s = time.process_time()
-        started_at = time.monotonic()
-        for number in timed_range(count or sys.maxsize, seconds, 256):  # noqa: B007 - read after the loop
-            await publish(_SUBJECT, data)
-        return {"sent": number + 1, "started_at": started_at, "used_s": time.process_time() - used_s}
+async def _publish(node: Node, order: str, size: int, seconds: float, count: int | None) -> dict[str, Any]:
+    data, publish, number = bytes(size), node.publish, -1
+    used_s = time.process_time()
+    started_at = time.monotonic()
+    for number in timed_range(count or sys.maxsize, seconds, 256):  # noqa: B007 - read after the loop
+        await publish(_SUBJECT, data)
+    return {"sent": number + 1, "started_at": started_at, "used_s": time.process_time() - used_s}

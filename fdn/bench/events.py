@@ -16,6 +16,7 @@ from typing import Any
 from fdn.bench.event_nodes import FORMS
 from fdn.bench.nodes import BURST
 from fdn.bench.plan import REPLY_TIMEOUT_S, ROUNDS, Plan, announced_rounds, rotated, start_cluster
+from fdn.bench.round_statistics import median_of
 from fdn.bench.worker import BenchProcess
 
 __all__ = ("EventContestant", "EventPlan", "EventRound", "contestant", "measure_events", "one_round", "report", "rows")
@@ -209,9 +210,8 @@ def _ratios(figures: dict[tuple[int, str], list[EventRound]], other: str) -> dic
     }
 
 
-def _median(rounds: Sequence[EventRound], name: str, digits: int | None = None) -> float:
-    middle: float = statistics.median(getattr(figure, name) for figure in rounds)
-    return round(middle, digits)
+def _median(rounds: Sequence[EventRound], name: str, digits: int = 0) -> float:
+    return median_of(map(dataclasses.asdict, rounds), name, digits)
 
 
 def _shares(n: int, processes: int) -> list[int]:

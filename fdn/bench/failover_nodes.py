@@ -78,7 +78,6 @@ async def voter(endpoint: str, join: str, voters: int, data_dir: str) -> None:
                     changes.append(fact)  # noqa: PERF401  # a comprehension would publish the changes only at the end
 
         async def execute(command: dict[str, Any]) -> Mapping[str, Any]:
-            # The key "order" holds the name of the command.
             if command["order"] == "shut":
                 gate.is_shut = command["shut"]
             return {"changes": [(it.at, it.leader, it.term) for it in changes if it.at > command.get("since", 0.0)]}

@@ -34,7 +34,6 @@ async def writer(endpoint: str, join: str, voters: int) -> None:
     """Join the cluster, wait until all voters vote, and write on the controller's commands."""
     async with Node(settings=settings_of(endpoint, join, voters)) as node:
         await wait_for_voters(node, voters)
-        # The key "order" holds the name of the command; the other keys are its arguments.
         await serve_commands_async({}, lambda command: _COMMANDS[command.pop("order")](node, **command))
 
 

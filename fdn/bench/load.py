@@ -8,18 +8,15 @@ Three states take turns: `quiet` (calls at the planned load), `bulk` (the same c
 `by_rate` (calls at the same share of the highest rate).
 """
 
-import collections
 import contextlib
 import dataclasses
 import math
 import os
-import statistics
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from fdn.bench.plan import REPLY_TIMEOUT_S, ROUNDS, announced_rounds, rotated, start_members
-from fdn.bench.round_statistics import percentile, tail
+from fdn.bench.round_statistics import median_of, tail, tail_of_rounds, total_outcomes
 from fdn.bench.worker import BenchProcess
 
 __all__ = ("LoadPlan", "LoadRun", "measure_load")
@@ -95,12 +92,7 @@ def measure_load(plan: LoadPlan) -> dict[str, Any]:
 
 
 class LoadRun:
-    """The measurements on a running cluster whose members call each other.
-
-    Args:
-        plan: The number of members, and their load.
-        members: Workers with the role `load-member`.
-    """
+    """The measurements on a running cluster whose members call each other. They have the role `load-member`."""
 
     def __init__(self, plan: LoadPlan, members: Sequence[BenchProcess]) -> None:
         self._plan = plan
@@ -153,46 +145,31 @@ class LoadRun:
             member.send("calls", size=plan.size, rate=rate / plan.nodes, seconds=seconds, **bulk_arguments)
         meanwhile()
         replies = [member.read_reply(REPLY_TIMEOUT_S + seconds) for member in self._members]
-        outcomes: collections.Counter[str] = collections.Counter()
-        for one in replies:
-            outcomes.update(one["outcomes"])
+        outcomes = total_outcomes(replies)
         return {
             "outcomes": outcomes,
             "durations_s": sorted(us / 1e6 for one in replies for us in one["durations_us"]),
             "in_time": sum(one["in_time"] for one in replies),
             "offered_per_s": outcomes.total() / seconds,
             # The members' share of the machine's CPU time, from 0 to 1.
-            "busy": sum(one["cpu_s"] / one["elapsed_s"] for one in replies) / _processors(),
+            "busy": sum(one["cpu_s"] / one["elapsed_s"] for one in replies) / (os.process_cpu_count() or 1),
             "bulk_mb_s": sum(one["bulk_bytes"] for one in replies) / seconds / 1e6,
         }
 
 
 def _report(rounds: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    outcomes: collections.Counter[str] = collections.Counter()
-    for one in rounds:
-        outcomes.update(one["outcomes"])
-
-    def middle(value: Callable[[dict[str, Any]], float]) -> float:
-        return round(statistics.median(map(value, rounds)), 1)
 
     return {
-        "offered_per_s": middle(lambda one: one["offered_per_s"]),
-        "busy": round(statistics.median(one["busy"] for one in rounds), 3),
-        "outcomes": dict(outcomes),
-        **tail([duration_s for one in rounds for duration_s in one["durations_s"]]),
-        "p50_us": middle(lambda one: percentile(one["durations_s"], 0.5) * 1e6),
-        "p99_us": middle(lambda one: percentile(one["durations_s"], 0.99) * 1e6),
-        "bulk_mb_s": middle(lambda one: one["bulk_mb_s"]),
+        "offered_per_s": median_of(rounds, "offered_per_s", 1),
+        "busy": median_of(rounds, "busy", 3),
+        "outcomes": dict(total_outcomes(rounds)),
+        **tail_of_rounds([one["durations_s"] for one in rounds]),
+        "bulk_mb_s": median_of(rounds, "bulk_mb_s", 1),
     }
 
 
 def _tail(one: dict[str, Any]) -> dict[str, Any]:
     return {**tail(one["durations_s"]), "bulk_mb_s": round(one["bulk_mb_s"], 1)}
-
-
-def _processors() -> int:
-    """Return the number of processors on which this process may run."""
-    return len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
 
 
 @contextlib.contextmanager

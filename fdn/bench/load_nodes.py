@@ -42,7 +42,6 @@ async def member(endpoint: str, name: str, seed: int, join: str = "", voters: in
         settings = Settings(name=name, cluster=CLUSTER, bind=endpoint, join=(join,) if join else ())
     async with Node(app, settings=settings) as node:
         calls = _Calls(node, random.Random(seed))
-        # The key "order" holds the name of the command; the other keys are its arguments.
         await serve_commands_async(
             {"endpoint": node.endpoint}, lambda command: getattr(calls, command.pop("order"))(**command)
         )

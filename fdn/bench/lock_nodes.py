@@ -23,7 +23,6 @@ async def member(join: str, voters: int) -> None:
     """Join the cluster, wait until all voters vote, and execute the controller's commands."""
     async with Node(settings=settings_of("tcp://127.0.0.1:0", join, voters)) as node:
         await wait_for_voters(node, voters)
-        # The key "order" holds the name of the command; the other keys are its arguments.
         await serve_commands_async({}, lambda command: _COMMANDS[command.pop("order")](node, **command))
 
 

@@ -1,6 +1,7 @@
 """Measures the memory of processes over time, and its growth."""
 
 import contextlib
+import statistics
 import threading
 import time
 from collections.abc import Mapping, Sequence
@@ -55,12 +56,9 @@ class MemoryWatch:
 
 def slope(points: Sequence[tuple[float, float]]) -> float:
     """Return the least-squares slope of `points`, or 0.0 if they have fewer than two distinct x values."""
-    if not points:
+    if len({x for x, _ in points}) < 2:
         return 0.0
-    mean_x = sum(x for x, _ in points) / len(points)
-    mean_y = sum(y for _, y in points) / len(points)
-    spread = sum((x - mean_x) ** 2 for x, _ in points)
-    return sum((x - mean_x) * (y - mean_y) for x, y in points) / spread if spread else 0.0
+    return statistics.linear_regression([x for x, _ in points], [y for _, y in points]).slope
 
 
 def _report(samples: Sequence[tuple[float, int]]) -> dict[str, Any]:

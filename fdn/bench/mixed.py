@@ -17,7 +17,7 @@ from typing import Any, Final
 from fdn.bench import erlang
 from fdn.bench.pauses import Pause, PauseDetector, paused_seconds
 from fdn.bench.plan import REPLY_TIMEOUT_S, ROUNDS, announced_rounds, rotated
-from fdn.bench.round_statistics import incidents, percentile, tail
+from fdn.bench.round_statistics import incidents, tail, tail_of_rounds
 from fdn.bench.worker import BenchProcess
 
 __all__ = ("PEERS", "SCENARIOS", "Contestant", "MixedPlan", "measure_mixed")
@@ -137,7 +137,7 @@ def _scenarios(contestant: Contestant, plan: MixedPlan) -> dict[str, dict[str, A
 def _report(
     rounds: dict[str, list[dict[str, Any]]], scenarios: dict[str, dict[str, Any]], pauses: Sequence[Pause]
 ) -> dict[str, Any]:
-    report: dict[str, Any] = {state: _tail_of(of) for state, of in rounds.items()}
+    report: dict[str, Any] = {state: tail_of_rounds([*map(_durations_s, of)]) for state, of in rounds.items()}
     # `incidents` adds its margin of 10 ms to this baseline.
     limit_us = report["idle"]["p99_us"]
     saturated = rounds["saturated"]
@@ -174,16 +174,6 @@ def _incidents(results: Sequence[dict[str, Any]], limit_us: float, pauses: Seque
         (took_s - paused_seconds(pauses, due_at, due_at + took_s) for due_at, took_s in round_trips), limit_us
     )
     return {"incidents": own, "excused": incidents((took_s for _, took_s in round_trips), limit_us) - own}
-
-
-def _tail_of(rounds: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    def middle(fraction: float) -> float:
-        each = [percentile(sorted(_durations_s(one)), fraction) for one in rounds]
-        return round(statistics.median(each) * 1e6, 1)
-
-    # One round has too few samples for a p99.9, so the rounds are pooled.
-    together = tail([duration_s for one in rounds for duration_s in _durations_s(one)])
-    return together | {"p50_us": middle(0.5), "p99_us": middle(0.99)}
 
 
 @contextlib.contextmanager

@@ -101,14 +101,11 @@ class _Source:
             figures.
         """
         peer = next(member.node for member in self._node.members() if member.name == "receiver")
-        metronome = await asyncio.to_thread(Metronome, rate, seconds)
-        try:
+        with await asyncio.to_thread(Metronome, rate, seconds) as metronome:
             # `_host.run` runs a coroutine on the control plane's loop.
             probing = asyncio.create_task(self._node._host.run(_round_trips(self._node, peer, metronome)))
             load_figures = await self._loads[order](metronome.begins_at + seconds, senders, size)
             return {**await probing, **load_figures}
-        finally:
-            metronome.close()
 
     async def _idle(self, ends_at: float, senders: int, size: int) -> dict[str, Any]:
         return {}

@@ -118,7 +118,6 @@ async def sender(endpoint: str, join: str, latency: str = "sleep", key_file: str
     async with node_or_client("sender", endpoint, join, key_file, None, latency) as side:
         # An empty endpoint makes the sender a client.
         work = _COMMANDS if endpoint else {**_COMMANDS, "cast": _cast_in_bursts}
-        # The key "order" holds the name of the command; the other keys are its arguments.
         await serve_commands_async({}, lambda command: work[command.pop("order")](side, **command))
 
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from fdn.errors import DeadlineExceeded, Error, Overloaded
 
-__all__ = ("OpenLoopResult", "poisson", "run_open_loop", "steady")
+__all__ = ("OpenLoopResult", "poisson", "run_open_loop")
 
 _BURST_MAX: Final = 32  # a generator that is behind schedule yields to the loop after this many requests
 
@@ -33,16 +33,6 @@ class OpenLoopResult:
 
     durations_s: list[float] = dataclasses.field(default_factory=list)
     outcomes: "collections.Counter[str]" = dataclasses.field(default_factory=collections.Counter)
-
-    @property
-    def offered(self) -> int:
-        """The number of requests that were due, whatever their outcome."""
-        return self.outcomes.total()
-
-
-def steady(rate: float, seconds: float) -> Iterator[float]:
-    """Return evenly spaced due times, in seconds after the start."""
-    return (number / rate for number in range(round(rate * seconds)))
 
 
 def poisson(rate: float, seconds: float, rng: random.Random) -> Iterator[float]:

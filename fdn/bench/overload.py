@@ -5,7 +5,6 @@ a deadline. The goodput is the rate of replies that arrive in time. Finally the 
 cast that fdn accepted must be handled.
 """
 
-import collections
 import contextlib
 import dataclasses
 import statistics
@@ -15,16 +14,15 @@ from typing import Any, Final
 
 from fdn.bench.memory import MemoryWatch
 from fdn.bench.plan import REPLY_TIMEOUT_S
-from fdn.bench.round_statistics import tail
+from fdn.bench.round_statistics import tail, total_outcomes
 from fdn.bench.worker import BenchProcess
 
 __all__ = ("OverloadPlan", "measure_overload")
 
 _IN_FLIGHT: Final = 64  # concurrent calls of all clients together, in the measurement of the capacity
 _ROUNDS: Final = 3
-_WARM_UP_FACTOR: Final = (
-    1.5  # the warm-up's rate relative to a round's; deadlines bound the backlog, so it grows with the rate
-)
+# The warm-up's rate relative to a round's. Deadlines bound the backlog, so it grows with the rate.
+_WARM_UP_FACTOR: Final = 1.5
 _RATES: Final = ("capacity_per_s", "offered_per_s", "goodput_per_s")
 # A count that is never reached, so that a wait for it ends only when the count stops growing.
 _NEVER: Final = 1 << 62
@@ -101,7 +99,7 @@ def _measure(handler: str, plan: OverloadPlan, server: BenchProcess, clients: Se
         "goodput_to_capacity": round(
             statistics.median(one["goodput_per_s"] / one["capacity_per_s"] for one in rounds), 3
         ),
-        "outcomes": _outcomes(rounds),
+        "outcomes": dict(total_outcomes(rounds)),
         **tail([duration_s for one in rounds for duration_s in one["durations_s"]]),
         "wasted": max(0, executed - replied),
         "memory": watch.report(started + plan.deadline_s),
@@ -116,7 +114,7 @@ def _measure(handler: str, plan: OverloadPlan, server: BenchProcess, clients: Se
     with MemoryWatch(processes) as casting:
         cast_at = time.monotonic()
         # Run twice as long, and report memory for the second half only: by then every queue on the path is full.
-        outcomes = _outcomes(run.request_all("casts", rate=rate / len(clients), seconds=2 * plan.duration_s))
+        outcomes = total_outcomes(run.request_all("casts", rate=rate / len(clients), seconds=2 * plan.duration_s))
     # For a cast, "answered" means that fdn accepted it.
     accepted = outcomes.get("answered", 0)
     handled = run.executed(before + accepted) - before
@@ -162,7 +160,7 @@ class _Run:
         capacity, replied = self.capacity(max(0.2, seconds / 2))
         rate = plan.factor * capacity
         replies = self.request_all("calls", rate=rate / len(self._clients), seconds=seconds, deadline_s=plan.deadline_s)
-        outcomes = _outcomes(replies)
+        outcomes = total_outcomes(replies)
         durations_s = [duration_s for one in replies for duration_s in one["durations_s"]]
         return {
             "capacity_per_s": capacity,
@@ -183,13 +181,6 @@ class _Run:
     def settled(self) -> int:
         """Return the number of executed requests, once it has stopped growing."""
         return self.executed(_NEVER)
-
-
-def _outcomes(replies: Sequence[dict[str, Any]]) -> dict[str, int]:
-    total: collections.Counter[str] = collections.Counter()
-    for one in replies:
-        total.update(one["outcomes"])
-    return dict(total)
 
 
 @contextlib.contextmanager

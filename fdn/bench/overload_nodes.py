@@ -65,9 +65,8 @@ def server(endpoint: str, work_s: float) -> None:
         await await_count(lambda: done[handler], expected, _POLL_S, _IDLE_TIMEOUT_S)
         return done[handler]
 
-    serve(
-        app, settings=Settings(name="server", cluster=CLUSTER, bind=endpoint, data_dir=TEMPORARY)
-    )  # actors need a disk
+    # Actors need a disk.
+    serve(app, settings=Settings(name="server", cluster=CLUSTER, bind=endpoint, data_dir=TEMPORARY))
 
 
 def client(endpoint: str, join: str, seed: int) -> None:
@@ -83,7 +82,6 @@ def client(endpoint: str, join: str, seed: int) -> None:
                 "casts": functools.partial(_casts, rng=random.Random(seed)),
                 "done": _done,
             }
-            # The key "order" holds the name of the command; the other keys are its arguments.
             await serve_commands_async({}, lambda command: work[command.pop("order")](node, **command))
 
     run_loop(main)

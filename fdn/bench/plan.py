@@ -106,10 +106,7 @@ class Pair:
     def one_way(self, sending: str, counting: str, **workload: Any) -> dict[str, Any]:
         """Run a one-way round on a bare pyzmq pair. Return the receiver's counts, with `sent` and `elapsed_s`.
 
-        Args:
-            sending: The sender's command.
-            counting: The receiver's command.
-            **workload: The workload, as arguments of the sender's command.
+        `sending` is the sender's command, with the arguments `workload`. `counting` is the receiver's command.
         """
         self.receiver.send(counting)
         sent = self.sender.request(sending, REPLY_TIMEOUT_S, **workload)

@@ -66,7 +66,6 @@ def receiver(endpoint: str) -> None:
 
     ready = {name: socket.getsockopt_string(zmq.LAST_ENDPOINT) for name, socket in sockets.items()}
     work = {"count": count, "echo": echo, "bulk-count": count_bulk, "bulk-read": read_bulk}
-    # The key "order" holds the name of the controller's command.
     serve_commands(ready, lambda command: work[command["order"]]())
     context.destroy(_LINGER_MS)
 
@@ -149,8 +148,5 @@ def sender(pull: str, dealer: str, bulk: str) -> None:
         "calls": concurrent_calls,
     }
 
-    def execute(command: dict[str, Any]) -> dict[str, Any]:
-        return work[command.pop("order")](**command)
-
-    serve_commands({}, execute)
+    serve_commands({}, lambda command: work[command.pop("order")](**command))
     context.destroy(_LINGER_MS)

@@ -8,7 +8,7 @@ benchmark reports the goodput and the attempts during the storm, and the time to
 import collections
 import dataclasses
 import statistics
-import threading
+import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
@@ -83,11 +83,10 @@ def measure_storm(plan: StormPlan) -> dict[str, Any]:
                 plan.say(f"round {number + 1} of {plan.rounds}: {name}")
                 policy = {**POLICIES[name], "try_timeout_s": plan.try_timeout_s}
                 arguments = {"policy": policy, "rate": plan.rate, "deadline_s": plan.deadline_s, "seed": number}
-                timer = threading.Event()
                 caller.send("calls", seconds=seconds, **arguments)
-                timer.wait(plan.calm_s)
+                time.sleep(plan.calm_s)
                 before = set_work_s(plan.work_s * plan.slow)
-                timer.wait(plan.storm_s)
+                time.sleep(plan.storm_s)
                 begun = set_work_s(plan.work_s) - before
                 result = caller.read_reply(seconds + REPLY_TIMEOUT_S)
                 rounds[name].append(_figures(plan, result["slices"], begun))
@@ -120,9 +119,8 @@ def recovery_s(slices: Sequence[int], rate: float, over_at_s: float) -> float:
 def _figures(plan: StormPlan, slices: Sequence[int], begun: int) -> dict[str, float]:
     calm, over = round(plan.calm_s / SLICE_S), round((plan.calm_s + plan.storm_s) / SLICE_S)
     storm_capacity = plan.instances * plan.workers / (plan.work_s * plan.slow)
-    calm_per_s = sum(slices[1:calm]) / (
-        plan.calm_s - SLICE_S
-    )  # the first slice is left out, because no calls were in flight when it began
+    # The first slice is left out, because no calls were in flight when it began.
+    calm_per_s = sum(slices[1:calm]) / (plan.calm_s - SLICE_S)
     return {
         "calm_per_s": calm_per_s,
         "storm_per_s": sum(slices[calm:over]) / plan.storm_s,

@@ -1,11 +1,23 @@
 """Statistics for benchmarks: percentiles within a round, and medians over rounds."""
 
+import collections
 import math
 import statistics
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-__all__ = ("INCIDENT_S", "incidents", "latency", "median_of", "percentile", "ratio_to_etcd", "ratios", "tail")
+__all__ = (
+    "INCIDENT_S",
+    "incidents",
+    "latency",
+    "median_of",
+    "percentile",
+    "ratio_to_etcd",
+    "ratios",
+    "tail",
+    "tail_of_rounds",
+    "total_outcomes",
+)
 
 INCIDENT_S: Final = 0.010  # a latency more than this above an idle connection's p99 is an incident
 
@@ -32,6 +44,18 @@ def tail(durations_s: Sequence[float]) -> dict[str, Any]:
     return {"count": len(durations_s)} | {
         name: round(percentile(ordered, fraction) * 1e6, 1) for name, fraction in fractions.items()
     }
+
+
+def tail_of_rounds(rounds: Sequence[Sequence[float]]) -> dict[str, Any]:
+    """Return the `tail` of several rounds. `p50_us` and `p99_us` are medians of the rounds."""
+    # One round has too few samples for a p99.9, so the rounds are pooled.
+    pooled = tail([duration_s for one in rounds for duration_s in one])
+    return pooled | {key: median_of(map(tail, rounds), key, 1) for key in ("p50_us", "p99_us")}
+
+
+def total_outcomes(results: Iterable[dict[str, Any]]) -> collections.Counter[str]:
+    """Return the sum of the results' `outcomes`."""
+    return sum((collections.Counter(one["outcomes"]) for one in results), collections.Counter())
 
 
 def incidents(durations_s: Iterable[float], idle_p99_us: float) -> int:

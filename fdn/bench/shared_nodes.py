@@ -54,19 +54,14 @@ async def sender(endpoint: str, join: str) -> None:
     """Join the receiver, and pass buffers on the controller's commands."""
     async with Node(settings=Settings(name="sender", cluster=CLUSTER, bind=endpoint, join=(join,))) as node:
         work: dict[str, Callable[..., Awaitable[dict[str, Any]]]] = {"pass": _pass_buffers, "handles": _handles}
-        # The key "order" holds the name of the command; the other keys are its arguments.
         await serve_commands_async({}, lambda command: work[command.pop("order")](node, **command))
 
 
 async def _pass_buffers(node: Node, size: int, count: int, again: bool) -> dict[str, Any]:
     """Fill buffers, and call the receiver to read each. Up to `_IN_FLIGHT` calls are in flight.
 
-    Args:
-        node: The sender.
-        size: Bytes of each buffer.
-        count: The number of calls.
-        again: Whether a buffer is reused once its call has returned. Otherwise each call gets new memory, which the
-            kernel must allocate and zero.
+    With `again`, a buffer is reused once its call has returned. Otherwise each call gets new memory, which the kernel
+    must allocate and zero.
     """
     passed_before = (await node.stats()).shared.passed
     in_flight: deque[tuple[Any, asyncio.Task[int]]] = deque()

@@ -12,7 +12,7 @@ import gc
 import math
 import random
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from fdn.app import App
@@ -116,12 +116,7 @@ class ScenarioResult:
 
 
 def measure(names: Sequence[str], on_progress: Callable[[str], None]) -> dict[str, Any]:
-    """Run the scenarios in sequence on a new cluster. Return each `ScenarioResult` as a dict, by name.
-
-    Args:
-        names: The scenarios to run, out of `SCENARIOS`.
-        on_progress: Called with a progress message when a scenario begins.
-    """
+    """Run the named `SCENARIOS` in sequence on a new cluster. Return each `ScenarioResult` as a dict, by name."""
     from fdn.testing import ProcessCluster  # here, because the child nodes import this module for its `app`
 
     async def drive(seeds: list[str]) -> dict[str, Any]:
@@ -157,7 +152,7 @@ async def _run(driver: Node, method: str, argument: float) -> ScenarioResult:
         except Unreachable:  # the victim was declared dead while it blocked, so its reply cannot arrive
             outcome.blocked_s = None
         await _until_alive(driver)
-        await _sleep(_QUIET_S)
+        await asyncio.sleep(_QUIET_S)
         cancel(*side)
     after = await _failure_detector_counts(driver)
     outcome.suspicions, outcome.deaths = after[0] - before[0], after[1] - before[1]
@@ -177,7 +172,7 @@ async def _call(driver: Node, outcome: ScenarioResult, durations_s: list[float])
         except Error:
             outcome.calls_failed += 1
         durations_s.append(loop.time() - started)
-        await _sleep(_CALL_INTERVAL_S)
+        await asyncio.sleep(_CALL_INTERVAL_S)
 
 
 async def _ping(driver: Node, durations_s: list[float]) -> None:
@@ -186,7 +181,7 @@ async def _ping(driver: Node, durations_s: list[float]) -> None:
         with contextlib.suppress(Error):  # a failed ping counts with the time that it took
             await driver.ping("n1", "coordination", timeout=60.0)
         durations_s.append(asyncio.get_running_loop().time() - started)
-        await _sleep(_PING_INTERVAL_S)
+        await asyncio.sleep(_PING_INTERVAL_S)
 
 
 async def _watch(driver: Node, outcome: ScenarioResult) -> None:
@@ -195,12 +190,12 @@ async def _watch(driver: Node, outcome: ScenarioResult) -> None:
     while outcome.avoided_after_ms is None:
         if any(member.name == "n1" and member.state == "stalled" for member in driver.members()):
             outcome.avoided_after_ms = (loop.time() - started) * 1000
-        await _sleep(_PING_INTERVAL_S / 4)
+        await asyncio.sleep(_PING_INTERVAL_S / 4)
 
 
 async def _until_alive(driver: Node) -> None:
-    while not any(member.name == "n1" and member.reachable for member in driver.members()):
-        await _sleep(_PING_INTERVAL_S)
+    while not any(member.name == "n1" and member.reachable for member in driver.members()):  # noqa: ASYNC110
+        await asyncio.sleep(_PING_INTERVAL_S)
 
 
 async def _failure_detector_counts(driver: Node) -> tuple[int, int]:
@@ -212,10 +207,6 @@ async def _failure_detector_counts(driver: Node) -> tuple[int, int]:
             suspicions += stats["swim"]["suspicions"]
             deaths += stats["swim"]["deaths"]
     return suspicions, deaths
-
-
-def _sleep(seconds: float) -> Coroutine[Any, Any, None]:
-    return asyncio.sleep(seconds)
 
 
 def _timed(work: Callable[[], object]) -> float:

@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import dataclasses
 import itertools
+import sys
 import time
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Final
@@ -15,6 +16,7 @@ from typing import Any, Final
 import psutil
 
 import fdn
+from fdn.bench.node_routines import await_count
 from fdn.node import Node
 from fdn.scopes.background import cancel_all
 from fdn.settings import OverlaySettings
@@ -102,16 +104,6 @@ class _Traffic:
                 self.faults.append(f"{node.name} to {other}: {error}")
             await asyncio.sleep(max(0.0, began + (number + 1) / rate - loop.time()))
 
-    async def wait_until_idle(self) -> None:
-        """Wait until no message has arrived for `_IDLE_TIMEOUT_S`."""
-        loop = asyncio.get_running_loop()
-        # The count of arrivals, and when it last changed. No count is -1, so the first pass records it.
-        seen, since = -1, loop.time()
-        while seen != self.ledger.received or loop.time() - since < _IDLE_TIMEOUT_S:
-            if seen != self.ledger.received:
-                seen, since = self.ledger.received, loop.time()
-            await asyncio.sleep(0.02)
-
 
 async def _until(condition: Callable[[], bool]) -> None:
     while not condition():  # noqa: ASYNC110  # polling is simpler than following the facts of every node
@@ -170,7 +162,8 @@ async def switch_under_traffic(
                 switches.append({"asked": topology, **found, "neighbours": neighbours})
     finally:
         await cancel_all(*senders)
-    await traffic.wait_until_idle()
+    clock = asyncio.get_running_loop().time
+    await await_count(lambda: traffic.ledger.received, sys.maxsize, 0.02, _IDLE_TIMEOUT_S, clock)
     return {
         "sent": sum(traffic.sent.values()),
         "received": traffic.ledger.received,

@@ -76,8 +76,6 @@ ROLES: Final[Mapping[str, str]] = {
 _READY_TIMEOUT_S: Final = 90.0  # a busy machine starts processes slowly
 _EXIT_TIMEOUT_S: Final = 3.0
 
-Exchange = Callable[[Mapping[str, Any]], dict[str, Any] | None]
-
 
 class BenchProcess:
     """The controller's handle on one worker process. As a context manager, it stops the worker on exit.
@@ -96,7 +94,7 @@ class BenchProcess:
         command = [*(program or (sys.executable, "-m", "fdn.bench.worker")), role, json.dumps(arguments)]
         self._process = launch(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         try:
-            self.ready = self._read_reply(_READY_TIMEOUT_S)
+            self.ready = self.read_reply(_READY_TIMEOUT_S)
         except BaseException:
             self.close(at_once=True)
             raise
@@ -117,14 +115,6 @@ class BenchProcess:
         except BrokenPipeError:
             raise self._exit_error() from None
 
-    def read_reply(self, timeout_s: float) -> dict[str, Any]:
-        """Wait for the reply to the last command, and return it.
-
-        Raises:
-            Error: The worker has exited, or does not reply within `timeout_s`.
-        """
-        return self._read_reply(timeout_s)
-
     @property
     def pid(self) -> int:
         """The worker's process id."""
@@ -133,7 +123,7 @@ class BenchProcess:
     def request(self, order: str, timeout_s: float, **arguments: Any) -> dict[str, Any]:
         """Send a command, and return its reply."""
         self.send(order, **arguments)
-        return self._read_reply(timeout_s)
+        return self.read_reply(timeout_s)
 
     def signal(self, number: int) -> None:
         """Send a signal to the worker. After SIGSTOP, send SIGCONT before `close`."""
@@ -148,7 +138,12 @@ class BenchProcess:
                 self._process.stdin.close()
                 self._process.wait(_EXIT_TIMEOUT_S)
 
-    def _read_reply(self, timeout_s: float) -> dict[str, Any]:
+    def read_reply(self, timeout_s: float) -> dict[str, Any]:
+        """Wait for the reply to the last command, and return it.
+
+        Raises:
+            Error: The worker has exited, or does not reply within `timeout_s`.
+        """
         assert self._process.stdout is not None
         if not select.select([self._process.stdout], [], [], timeout_s)[0]:
             raise Error(f"the {self.role} process did not answer within {timeout_s:g} s", hint="is the machine busy?")

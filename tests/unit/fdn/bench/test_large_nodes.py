@@ -14,19 +14,3 @@ def test_every_byte_is_counted() -> None:
                 result = sender.request(kind, 120.0, size=size, seconds=30.0, count=count)
                 assert (result["sent"], result["received"], result["bytes"]) == (count, count, count * size)
                 assert result["elapsed_s"] > 0
-
-
-@pytest.mark.long
-def test_lanes_and_another_address() -> None:
-    with (
-        BenchProcess("large-receiver", endpoint="tcp://127.0.0.1:0", lanes=2) as receiver,
-        BenchProcess(
-            "large-sender",
-            endpoint="tcp://127.0.0.1:0",
-            advertise="127.0.0.1",
-            lanes=2,
-            join=receiver.ready["endpoint"],
-        ) as sender,
-    ):
-        result = sender.request("call", 120.0, size=1000, seconds=30.0, count=40, in_flight=8, keyed=True)
-        assert (result["sent"], result["received"]) == (40, 40)

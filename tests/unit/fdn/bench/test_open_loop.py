@@ -4,13 +4,16 @@ import random
 
 import pytest
 
-from fdn.bench.open_loop import poisson, run_open_loop, steady
+from fdn.bench.open_loop import poisson, run_open_loop
 from fdn.errors import DeadlineExceeded, NotFound, Overloaded
 from tests.unit.fdn.harness import virtual
 
 
+def steady(rate, seconds):
+    return (number / rate for number in range(round(rate * seconds)))
+
+
 def test_schedules() -> None:
-    assert list(steady(4, 1)) == [0.0, 0.25, 0.5, 0.75]
     times = list(poisson(1000, 10, random.Random(1)))
     assert times == sorted(times)
     assert 9500 < len(times) < 10_500
@@ -29,7 +32,7 @@ async def test_a_stall_makes_all_late_that_were_due_meanwhile() -> None:
             await stalled.wait()
 
     offered = await run_open_loop(request, steady(20, 1.0))
-    assert offered.offered == offered.outcomes["answered"] == 20
+    assert offered.outcomes.total() == offered.outcomes["answered"] == 20
     assert [round(each, 3) for each in sorted(offered.durations_s)[10:]] == [
         round(0.05 * number, 3) for number in range(1, 11)
     ]
