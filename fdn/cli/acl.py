@@ -1,7 +1,7 @@
 """`fdn acl`: manages the permissions of a cluster that has keys."""
 
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -47,7 +47,7 @@ def ls(invocation: Invocation, /, name: str | None, folder: Path | None) -> None
         if not entries:
             raise _no_key_error(name)
         rules, defaults = tuple(authorized.rules.applying_to(entries[0].role, name)), (DEFAULTS[entries[0].role],)
-    invocation.emit([_row(rule) for rule in (*rules, *defaults)], *_COLUMNS)
+    invocation.emit([rule._asdict() for rule in (*rules, *defaults)], *_COLUMNS)
     refuse_bad_lines(keys)
 
 
@@ -82,7 +82,7 @@ def set_(invocation: Invocation, /, effect: str, who: str, act: str, what: str, 
         hint := rule_doubt(rule, [it.name for it in keys.authorized().entries]) or _scope(rule)
     ):
         note(hint)
-    invocation.emit(_row(rule) | {"effect": effect}, *_COLUMNS)
+    invocation.emit(rule._asdict() | {"effect": effect}, *_COLUMNS)
 
 
 @examples(
@@ -144,7 +144,3 @@ def _parse_rule(effect: str, who: str, act: str, what: str) -> Rule:
 
 def _no_key_error(name: str) -> NotFound:
     return NotFound(f"{name!r} has no key here", hint="`fdn keys ls` lists the names with a key")
-
-
-def _row(rule: Rule) -> dict[str, Any]:
-    return rule._asdict()

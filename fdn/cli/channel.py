@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.completers import complete_channels, node_option
+from fdn.cli.completers import node_option
 from fdn.cli.connection import node_client, send_request
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
@@ -47,6 +47,7 @@ _LINKS: Final = (
     Column("rtt_us", "RTT", show=lambda rtt: f"{rtt / 1000:.1f}ms"),
     Column("node", "NODE ID", wide=True),
 )
+_UNGOVERNED: Final = ("the control plane's own traffic is not governed",)
 _WHY: Final = (Column("name", "TO", show=lambda name: name or "?"), Column("lane"), Column("why"))
 
 
@@ -87,7 +88,7 @@ def ls(invocation: Invocation, /, node: str | None, watch: bool) -> None:
 @watch_option
 @node_option
 @click.option("--explain", is_flag=True, help="Explain each link's window, batch size and lane count.")
-@click.argument("channel", type=click.Choice([channel.value for channel in Channel]), shell_complete=complete_channels)
+@click.argument("channel", type=click.Choice([channel.value for channel in Channel]))
 @click.pass_obj
 def stat(invocation: Invocation, /, channel: str, node: str | None, watch: bool, explain: bool) -> None:
     """List the open links of one channel, with peer, lane and counters.
@@ -103,17 +104,16 @@ def stat(invocation: Invocation, /, channel: str, node: str | None, watch: bool,
 
     def reasons(client: Any) -> Sequence[dict[str, Any]]:
         shown = ("node", "name", "lane")
-        return [{**{key: link[key] for key in shown}, "why": why} for link in links(client) for why in _reasons(link)]
+        return [
+            {**{key: link[key] for key in shown}, "why": why}
+            for link in links(client)
+            for why in link.get("explain", _UNGOVERNED)
+        ]
 
     if explain:
         _print(invocation, node, _WHY, watch, reasons, ("node", "lane", "why"))
     else:
         _print(invocation, node, _LINKS, watch, links, ("node", "lane"))
-
-
-def _reasons(link: dict[str, Any]) -> Sequence[str]:
-    reasons: Sequence[str] = link.get("explain", ("the control plane's own traffic is not governed",))
-    return reasons
 
 
 def _channels(client: Any) -> list[dict[str, Any]]:

@@ -6,6 +6,7 @@ from typing import Final
 
 import click
 
+from fdn.cli.completers import completer
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options
 from fdn.errors import NotFound
@@ -105,9 +106,7 @@ TOPICS: Final[Mapping[str, tuple[Recipe, ...]]] = {
 @examples("fdn cheat", "fdn cheat events", "fdn cheat trouble --json")
 @click.command("cheat")
 @output_options
-@click.argument(
-    "topic", required=False, metavar="[TOPIC]", shell_complete=lambda ctx, param, begun: _complete_topics(begun)
-)
+@click.argument("topic", required=False, metavar="[TOPIC]", shell_complete=completer(lambda invocation: TOPICS))
 @click.pass_obj
 def command(invocation: Invocation, /, topic: str | None) -> None:
     """Show worked examples, by topic.
@@ -126,16 +125,8 @@ def command(invocation: Invocation, /, topic: str | None) -> None:
         )
         return
     for number, (name, recipes) in enumerate(chosen.items()):
-        click.echo(f"{'\n' if number else ''}{click.style(name, bold=True) if _colored(invocation) else name}")
+        click.echo(f"{'\n' if number else ''}{click.style(name, bold=True) if invocation.printer.color else name}")
         for recipe in recipes:
-            for line in (f"# {recipe.about}" if recipe.about else "", recipe.line):
-                if line:
-                    click.echo(f"  {line}")
-
-
-def _complete_topics(prefix: str) -> list[str]:
-    return [topic for topic in TOPICS if topic.startswith(prefix)]
-
-
-def _colored(invocation: Invocation) -> bool:
-    return invocation.color and not invocation.env.get("NO_COLOR")
+            if recipe.about:
+                click.echo(f"  # {recipe.about}")
+            click.echo(f"  {recipe.line}")

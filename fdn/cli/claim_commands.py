@@ -45,7 +45,7 @@ _HOLDERS: Final = (
     Column("owner", show=lambda owner: owner or "?"),
     Column("token"),
     Column("age_s", "AGE", show=lambda seconds: format_duration(round(seconds, 1))),
-    Column("value", wide=True, show=lambda value: str(value)),
+    Column("value", wide=True, show=str),
     Column("claim", wide=True),
 )
 

@@ -1,4 +1,4 @@
-"""Shell completers for arguments: members, services, call targets, channels, contexts and settings.
+"""Shell completers for arguments: members, services, call targets, contexts and settings.
 
 A completer runs while the user waits at a prompt. It offers nothing if the cluster does not reply promptly, and it
 prints nothing but the candidates.
@@ -17,12 +17,12 @@ from fdn.errors import Error
 __all__ = (
     "COMPLETE_VARIABLE",
     "Complete",
-    "complete_channels",
     "complete_contexts",
     "complete_members",
     "complete_services",
     "complete_settings",
     "complete_targets",
+    "completer",
     "node_option",
 )
 
@@ -31,7 +31,7 @@ _TIMEOUT_S: Final = 0.4
 Complete = Callable[[click.Context, click.Parameter, str], list[str]]
 
 
-def _completer(words: Callable[[Invocation], Iterable[str]]) -> Complete:
+def completer(words: Callable[[Invocation], Iterable[str]]) -> Complete:
     """Wrap a source of candidates as a click `shell_complete` callback with a short timeout and no error output."""
 
     def complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
@@ -79,18 +79,11 @@ def _settings(invocation: Invocation) -> Iterable[str]:
     return [key for key, _ in setting_fields()]
 
 
-def _channels(invocation: Invocation) -> Iterable[str]:
-    from fdn.transports.channel import Channel
-
-    return [channel.value for channel in Channel]
-
-
-complete_channels = _completer(_channels)
-complete_contexts = _completer(lambda invocation: invocation.contexts.names())
-complete_members = _completer(_members)
-complete_services = _completer(_services)
-complete_settings = _completer(_settings)
-complete_targets = _completer(_targets)
+complete_contexts = completer(lambda invocation: invocation.contexts.names())
+complete_members = completer(_members)
+complete_services = completer(_services)
+complete_settings = completer(_settings)
+complete_targets = completer(_targets)
 
 node_option: Final = click.option(
     "--node",

@@ -21,6 +21,7 @@ __all__ = (
     "connected",
     "find_member",
     "instances_of",
+    "living_members",
     "member_client",
     "members_of",
     "node_client",
@@ -118,7 +119,7 @@ def request_each_member(client: "Client", target: str) -> tuple[list[tuple[str, 
         The replies, each with its member's name, and an error message for each member that failed.
     """
     replies, failures = [], []
-    for member in (it for it in members_of(client) if it["status"] in ("alive", "suspect")):
+    for member in living_members(client):
         try:
             with member_client(client, member) as other:
                 replies.append((member["name"], send_request(other, target)))
@@ -140,6 +141,11 @@ def members_of(client: "Client") -> list[dict[str, Any]]:
     """Return the members in the connected node's view, sorted by name."""
     rows: list[dict[str, Any]] = send_request(client, "fdn.node.members")
     return sorted(rows, key=lambda row: (row["name"], row["node"]))
+
+
+def living_members(client: "Client") -> list[dict[str, Any]]:
+    """Return the alive and suspect members in the connected node's view, sorted by name."""
+    return [row for row in members_of(client) if row["status"] in ("alive", "suspect")]
 
 
 def find_member(members: Sequence[dict[str, Any]], name: str) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from typing import Any, Final
 import click
 
 from fdn.cli.call_payloads import read_body
+from fdn.cli.cluster_queries import echo, print_frames
 from fdn.cli.completers import complete_members
 from fdn.cli.connection import node_client, send_request
 from fdn.cli.debug_cluster import print_all_stacks, profile, trace
@@ -16,7 +17,7 @@ from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.input_files import text_of
 from fdn.cli.options import Invocation, cluster_options, output_options
-from fdn.cli.output import note, printable
+from fdn.cli.output import note
 from fdn.errors import NotFound
 
 __all__ = ("command",)
@@ -62,9 +63,8 @@ def stacks(invocation: Invocation, /, node: str | None, everywhere: bool) -> Non
         invocation.emit(rows)
         return
     for row in rows:
-        _print(f"thread {row['thread'] or '?'} ({row['ident']}{', daemon' if row['daemon'] else ''})")
-        for frame in row["frames"]:
-            _print(f"  {_format_location(frame)}", f"      {frame['code']}" if frame["code"] else "")
+        echo(f"thread {row['thread'] or '?'} ({row['ident']}{', daemon' if row['daemon'] else ''})")
+        print_frames(row["frames"])
 
 
 @examples("fdn debug loop", "fdn debug loop n2 --json")
@@ -82,7 +82,7 @@ def loop(invocation: Invocation, /, node: str | None) -> None:
     if invocation.is_json:
         invocation.emit(report)
         return
-    _print(
+    echo(
         f"state   {report['state']}",
         f"lag     {report['lag_ms']:g} ms now, {report['lag_worst_ms']:g} ms at worst",
         f"where   {report['where']}",
@@ -92,7 +92,7 @@ def loop(invocation: Invocation, /, node: str | None) -> None:
     )
     for task in report["shown"]:
         waits = f", waits for {task['waits_for']}" if task["waits_for"] else ""
-        _print(
+        echo(
             f"task {task['name']}: {task['coroutine']}{waits}",
             *(f"  {_format_location(frame)}" for frame in task["frames"]),
         )
@@ -128,7 +128,7 @@ def frames(invocation: Invocation, /, frames: str, raw: bool, name: str | None) 
         invocation.emit([_to_jsonable(frame) for frame in decoded])
     else:
         for frame in decoded:
-            _print(*_frame_lines(frame))
+            echo(*_frame_lines(frame))
     good = all(not part["problems"] for frame in decoded for part in (frame, *frame["envelopes"]))
     return ExitCode.OK if good else ExitCode.DEGRADED
 
@@ -202,8 +202,3 @@ def _format_location(frame: Mapping[str, Any]) -> str:
 
 def _or_unknown(count: int | None) -> str:
     return "not told" if count is None else str(count)
-
-
-def _print(*lines: str) -> None:
-    for line in filter(None, lines):
-        click.echo(printable(line))

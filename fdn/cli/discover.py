@@ -1,11 +1,12 @@
 """`fdn discover`: shows which nodes discovery finds from here, and how."""
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 import click
 
+from fdn.cli.completers import completer
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, duration, output_options
@@ -23,9 +24,7 @@ _COLUMNS: Final = (Column("node"), Column("source"))
 @output_options
 @click.option("--explain", is_flag=True, help="Show how each node was found, and why addresses were skipped.")
 @click.option("--timeout", "timeout_s", type=duration, default="5s", help="How long a source may take (default 5s).")
-@click.argument(
-    "sources", metavar="[SOURCE]...", nargs=-1, shell_complete=lambda ctx, param, begun: _complete_kinds(begun)
-)
+@click.argument("sources", metavar="[SOURCE]...", nargs=-1, shell_complete=completer(lambda invocation: KINDS))
 @click.pass_obj
 def command(invocation: Invocation, /, sources: tuple[str, ...], explain: bool, timeout_s: float) -> int:
     """Look for the nodes of a cluster, and say how each was found.
@@ -72,7 +71,7 @@ def _select_sources(named: Sequence[str], known: Sequence[Source]) -> list[Sourc
     """Resolve the SOURCE arguments. A bare kind selects from the configured sources, and no argument selects all."""
     chosen: list[Source] = []
     for name in named or ("",):
-        if "://" in name or ":" in name:
+        if ":" in name:
             try:
                 chosen.append(parse_source(name))
             except ValueError as error:
@@ -85,7 +84,3 @@ def _select_sources(named: Sequence[str], known: Sequence[Source]) -> list[Sourc
             raise NotFound(f"the settings have no {what}", hint=hint)
         chosen += of_kind
     return chosen
-
-
-def _complete_kinds(prefix: str) -> Iterator[str]:
-    return (kind for kind in KINDS if kind.startswith(prefix))

@@ -97,15 +97,15 @@ def _envelope(reader: _Reader) -> dict[str, Any]:
         decoded["problems"].append(_problem(at, "an empty array: expected a kind at least"))
     for index in range(count):
         name = _FIELDS[index] if index < len(_FIELDS) else f"element {index + 1}"
-        # Store the field's offset and name in the reader, and keep the offset in the local `field_at` too.
-        reader.field_at, reader.field = field_at, _ = reader.at, name
+        field_at = reader.field_at = reader.at
+        reader.field = name
         value = reader.unpacker.unpack()
         if name == "body":
             value = reader.without_notes(field_at, value)
         if index >= len(_FIELDS):
             continue  # a field of a later version, which the specification says to ignore
         decoded[name] = value
-        if problem := _CHECKS[name](value, reader.at - field_at):
+        if name in _CHECKS and (problem := _CHECKS[name](value, reader.at - field_at)):
             decoded["problems"].append(_problem(field_at, f"{name}: {problem}"))
     decoded["bytes"] = reader.at - at
     if isinstance(decoded.get("kind"), int):
@@ -145,10 +145,6 @@ def _check_meta(value: Any, size: int) -> str:
     return "" if size <= META_BYTES_MAX else f"{size} bytes: expected at most {META_BYTES_MAX}"
 
 
-def _check_body(value: Any, size: int) -> str:
-    return ""  # any value is valid
-
-
 # Each check takes a field's value and its encoded size in bytes. It returns the problem, or "" for a valid value.
 _CHECKS: Final = {
     "kind": _check_kind,
@@ -156,7 +152,6 @@ _CHECKS: Final = {
     "id": _check_number,
     "deadline_ms": _check_number,
     "meta": _check_meta,
-    "body": _check_body,
 }
 
 

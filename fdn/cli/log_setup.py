@@ -17,19 +17,17 @@ from fdn.settings import LogSettings
 __all__ = ("configure", "yielding_to_basic_config")
 
 
-def configure(settings: LogSettings, stream: TextIO | None = None, color: bool | None = None) -> None:
+def configure(settings: LogSettings, stream: TextIO | None = None) -> None:
     """Send every log record of this process to one stream. A later call replaces the configuration.
 
     Args:
         settings: Level and format. The level applies to fdn's packages; other loggers stay at warning or above.
         stream: The destination; standard error by default.
-        color: Whether console lines have colour. With None, they do if the stream is a terminal.
     """
     target = stream or sys.stderr
     handler = logging.StreamHandler(target)
     handler.addFilter(LogLimit())
-    is_colored = target.isatty() if color is None else color
-    handler.setFormatter(LineFormatter(is_json=settings.format == "json", is_colored=is_colored))
+    handler.setFormatter(LineFormatter(is_json=settings.format == "json", is_colored=target.isatty()))
     level = logging.getLevelNamesMapping()[settings.level.upper()]
     root = logging.getLogger()
     root.handlers[:] = [handler]

@@ -31,7 +31,7 @@ def app(invocation: Invocation, name: str) -> None:
     from fdn.cli.scaffold import new_app
 
     files = new_app(name, Path())
-    _print_files(invocation, files)
+    invocation.emit([{"file": str(file)} for file in files])
     # Suggest `python -m pytest`: a bare `pytest` may belong to another environment, without fdn.
     missing = "" if importlib.util.find_spec("pytest") else "pip install pytest; "
     note(f"next: cd {name}; {missing}python -m pytest; fdn run {name.replace('-', '_')}.app:app")
@@ -50,8 +50,4 @@ def service(invocation: Invocation, name: str, package: str) -> None:
     """
     from fdn.cli.scaffold import new_service
 
-    _print_files(invocation, new_service(name, Path(), package))
-
-
-def _print_files(invocation: Invocation, files: list[Path]) -> None:
-    invocation.emit([{"file": str(file)} for file in files])
+    invocation.emit([{"file": str(file)} for file in new_service(name, Path(), package)])

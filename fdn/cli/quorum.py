@@ -9,7 +9,7 @@ from fdn.cli.arguments import value_bytes
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.kv import value_fields, write_value
-from fdn.cli.options import Invocation, cluster_options, split_addresses
+from fdn.cli.options import Invocation, cluster_options, split_addresses, stacked
 from fdn.errors import NotFound
 
 __all__ = ("command",)
@@ -17,7 +17,8 @@ __all__ = ("command",)
 
 def _register_options(function: Callable[..., None]) -> Callable[..., None]:
     """Add the arguments of `Client.quorum`, and KEY."""
-    options = (
+    return stacked(
+        function,
         click.option(
             "--replicas",
             required=True,
@@ -32,9 +33,6 @@ def _register_options(function: Callable[..., None]) -> Callable[..., None]:
         click.argument("name"),
         click.argument("key"),
     )
-    for option in reversed(options):
-        function = option(function)
-    return function
 
 
 @examples("fdn quorum put carts 4711 apples --replicas n1,n2,n3", "fdn quorum get carts 4711 --replicas n1,n2,n3")

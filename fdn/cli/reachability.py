@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.connection import connected, member_client, members_of
+from fdn.cli.connection import connected, living_members, member_client, members_of
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, cluster_options
@@ -14,7 +14,6 @@ from fdn.errors import Error
 
 __all__ = ("command",)
 
-_LIVING: Final = ("alive", "suspect")
 _COLUMNS: Final = (
     Column("name"),
     Column("answers"),
@@ -38,7 +37,7 @@ def command(invocation: Invocation) -> int:
     Exit status 9 when a member misses a peer or does not answer.
     """
     with connected(invocation) as client:
-        live_members = [member for member in members_of(client) if member["status"] in _LIVING]
+        live_members = living_members(client)
         rows = [_check_member(client, member, live_members) for member in live_members]
     invocation.emit(rows, *_COLUMNS)
     broken = [row for row in rows if row["missing"] or not row["answers"]]

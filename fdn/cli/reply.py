@@ -64,13 +64,11 @@ def command(
     """
     if [body is not None, echo, line is not None].count(True) != 1:
         raise click.UsageError("give a reply: BODY, --echo or --command")
-    reply = (
-        ReplyProgram(line).reply
-        if line is not None
-        else _constant(read_payload(body, (), raw=False))
-        if body is not None
-        else _echo
-    )
+    reply: _ReplyFunction = _echo
+    if line is not None:
+        reply = ReplyProgram(line).reply
+    elif body is not None:
+        reply = _constant(read_payload(body, (), raw=False))
     replier = _Replier(invocation, reply, count)
     with (
         connected(invocation, reconnect=True) as client,
@@ -89,11 +87,7 @@ def _echo(payload: Any, context: ClientContext) -> Any:
 
 
 class ReplyProgram:
-    """An external program that is run once for each request, and whose output is the reply.
-
-    Args:
-        line: The program and its arguments, with quotes as in a shell.
-    """
+    """An external program that is run once for each request, and whose output is the reply. Quote as in a shell."""
 
     def __init__(self, line: str) -> None:
         try:

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.completers import complete_channels, complete_members
+from fdn.cli.completers import complete_members
 from fdn.cli.connection import node_client, send_request
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
@@ -48,7 +48,6 @@ _COLUMNS: Final = (
     "channels",
     multiple=True,
     type=click.Choice([channel.value for channel in Channel]),
-    shell_complete=complete_channels,
     help="Only this channel; may be repeated.",
 )
 @click.option(

@@ -9,7 +9,7 @@ import click
 
 from fdn.cli.call_payloads import call, call_options
 from fdn.cli.completers import complete_services
-from fdn.cli.connection import connected, instances_of, member_client, members_of, send_request
+from fdn.cli.connection import connected, instances_of, living_members, member_client, send_request
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, cluster_options, duration
@@ -123,9 +123,7 @@ def ping(invocation: Invocation, /, name: str) -> int:
     """
     with connected(invocation) as client:
         serving = {offer["node"] for offer in _offers(client, name)}
-        members = [
-            row for row in members_of(client) if row["name"] in serving and row["status"] in ("alive", "suspect")
-        ]
+        members = [row for row in living_members(client) if row["name"] in serving]
         rows = [_ping_one(client, member, name) for member in members]
     invocation.emit(
         rows,
@@ -178,7 +176,7 @@ def stats(invocation: Invocation, /, name: str | None, by: str | None, last: flo
         services = {node: {o["service"] for o in offers if o["node"] == node} for node in {o["node"] for o in offers}}
         rows = [
             _stats_of(client, member, sorted(services[member["name"]]), name)
-            for member in _living(client)
+            for member in living_members(client)
             if member["name"] in services
         ]
     invocation.emit(
@@ -240,10 +238,6 @@ def _match_predicate(match: str | None) -> Callable[[dict[str, Any]], bool]:
 
 
 command.add_command(deps)
-
-
-def _living(client: Any) -> list[dict[str, Any]]:
-    return [row for row in members_of(client) if row["status"] in ("alive", "suspect")]
 
 
 def _offers(client: Any, name: str) -> list[dict[str, Any]]:

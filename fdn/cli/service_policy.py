@@ -6,7 +6,7 @@ from typing import Any, Final
 import click
 
 from fdn.cli.completers import complete_services
-from fdn.cli.connection import connected, member_client, members_of, send_request
+from fdn.cli.connection import connected, living_members, member_client, send_request
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, cluster_options
@@ -33,7 +33,7 @@ def command(invocation: Invocation, /, name: str | None, instances: bool) -> int
     """
     rows: list[dict[str, Any]] = []
     with connected(invocation) as client:
-        members = [row for row in members_of(client) if row["status"] in ("alive", "suspect")]
+        members = living_members(client)
         names = {row["node"]: row["name"] for row in members}
         for member in members:
             try:

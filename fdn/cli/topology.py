@@ -1,6 +1,5 @@
 """`fdn topology`: shows and changes the overlay, which decides the links between members."""
 
-from collections.abc import Sequence
 from typing import Any, Final
 
 import click
@@ -159,7 +158,8 @@ def graph(invocation: Invocation, /, dot: bool) -> int:
     with connected(invocation) as client:
         replies, failures = request_each_member(client, "fdn.topology.show")
     for name, shown in replies:
-        edges += [{"from": name, "to": link["name"], "open": link["open"]} for link in _neighbour_links(shown["links"])]
+        links = sorted(shown["links"], key=lambda link: str(link["name"]))
+        edges += [{"from": name, "to": link["name"], "open": link["open"]} for link in links if link["neighbour"]]
     if dot:
         click.echo("digraph cluster {")
         for edge in edges:
@@ -170,7 +170,3 @@ def graph(invocation: Invocation, /, dot: bool) -> int:
     for line in failures:
         note(f"not asked: {line}")
     return ExitCode.DEGRADED if failures else ExitCode.OK
-
-
-def _neighbour_links(links: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    return sorted((link for link in links if link["neighbour"]), key=lambda link: str(link["name"]))

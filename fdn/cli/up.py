@@ -155,7 +155,10 @@ def _ensure_keys(path: Path, count: int) -> Path:
 
 
 class _UpConsole:
-    """Prints the progress of `fdn up`, and writes the context through which other commands find the cluster."""
+    """Prints the progress of `fdn up`, and writes the context through which other commands find the cluster.
+
+    JSON has one object a line, so that a parent process can read it while this process keeps running.
+    """
 
     def __init__(
         self,
@@ -186,7 +189,7 @@ class _UpConsole:
         self._exit_stack.enter_context(self._store.temporary(self._name, context))
         if self._invocation.is_json:
             if not self._demo:  # the demo prints only one JSON object, its result
-                self._print_json_line(
+                Printer(Output.NDJSON).emit(
                     {
                         "event": "ready",
                         "pid": os.getpid(),
@@ -213,8 +216,4 @@ class _UpConsole:
 
     def result(self, result: dict[str, Any]) -> None:
         if self._invocation.is_json:
-            self._print_json_line(result)
-
-    def _print_json_line(self, data: dict[str, Any]) -> None:
-        # Always one line of JSON, so that a parent process can read it while this process keeps running.
-        Printer(Output.NDJSON).emit(data)
+            Printer(Output.NDJSON).emit(result)

@@ -35,8 +35,7 @@ def test_names_of_the_cluster() -> None:
     assert words(completers.complete_targets, "m") == ["math.add", "math.sub"]
 
 
-def test_channels_settings_and_contexts_complete_without_a_cluster() -> None:
-    assert words(completers.complete_channels, "c") == ["coordination"]
+def test_settings_and_contexts_complete_without_a_cluster() -> None:
     assert "calls.timeout_s" in words(completers.complete_settings, "calls.")
     invocation = Invocation()
     invocation.contexts.write("shop", ClusterContext(join=("tcp://h:1",)))
