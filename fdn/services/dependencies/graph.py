@@ -1,22 +1,19 @@
 """The dependency graph of services: the impact of a failure, the critical services, and cycles."""
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Final
 
 __all__ = ("DependencyGraph", "service_of")
-
-_SEPARATOR: Final = "."
 
 
 def service_of(target: str, services: Iterable[str]) -> str:
     """Return the service of a target: its longest prefix among `services`, or else all but its last component."""
     known = set(services)
     name = target.partition("@")[0]
-    parts = name.split(_SEPARATOR)
+    parts = name.split(".")
     for end in range(len(parts), 0, -1):
-        if (found := _SEPARATOR.join(parts[:end])) in known:
+        if (found := ".".join(parts[:end])) in known:
             return found
-    return name.rpartition(_SEPARATOR)[0] or name
+    return name.rpartition(".")[0] or name
 
 
 class DependencyGraph:
@@ -74,42 +71,30 @@ class DependencyGraph:
         return sorted(((name, count) for name, count in affected if count), key=lambda each: (-each[1], each[0]))
 
     def cycles(self) -> list[list[str]]:
-        """Return the dependency cycles: the strongly connected components with several services (Tarjan 1972), sorted.
+        """Return the dependency cycles: the strongly connected components with several services (Kosaraju), sorted.
 
         The search is iterative, because a chain of calls may be deeper than Python's stack.
         """
-        found: list[list[str]] = []
-        number: dict[str, int] = {}
-        lowlink: dict[str, int] = {}
-        path: list[str] = []
-        on_path: set[str] = set()
-        for start in self.names():
-            if start in number:
-                continue
-            stack = [(start, iter(self.calls(start)))]
-            number[start] = lowlink[start] = len(number)
-            path.append(start)
-            on_path.add(start)
-            while stack:
-                name, callees = stack[-1]
-                callee = next(callees, None)
-                if callee is None:
-                    stack.pop()
-                    if stack:
-                        lowlink[stack[-1][0]] = min(lowlink[stack[-1][0]], lowlink[name])
-                    if lowlink[name] == number[name]:
-                        at = path.index(name)
-                        component, path = path[at:], path[:at]
-                        on_path.difference_update(component)
-                        if len(component) > 1:
-                            found.append(sorted(component))
-                elif callee not in number:
-                    number[callee] = lowlink[callee] = len(number)
-                    path.append(callee)
-                    on_path.add(callee)
-                    stack.append((callee, iter(self.calls(callee))))
-                elif callee in on_path:
-                    lowlink[name] = min(lowlink[name], number[callee])
+        finished: list[str] = []
+        unassigned: set[str] = set()
+        stack = [("", iter(self._calls))]  # an imaginary root calls every service
+        while stack:
+            callee = next((it for it in stack[-1][1] if it not in unassigned), None)
+            if callee is None:
+                finished.append(stack.pop()[0])
+            else:
+                unassigned.add(callee)
+                stack.append((callee, iter(self._calls[callee])))
+        found = []
+        for first in reversed(finished[:-1]):
+            component: set[str] = set()
+            frontier = {first} & unassigned
+            while frontier:
+                component |= frontier
+                unassigned -= frontier
+                frontier = {caller for name in frontier for caller in self._called_by[name]} & unassigned
+            if len(component) > 1:
+                found.append(sorted(component))
         return sorted(found)
 
     def dot(self) -> Iterator[str]:
