@@ -85,7 +85,7 @@ class Demonstration:
         self._driver = driver
         self._print = print_line
         self._stream = stream
-        self._root: Path = library_root()
+        self._root = library_root()
         self._files: tuple[str, ...] = ()
         self._queue: collections.deque[str] = collections.deque()
         self._victim: LocalNode = cluster.nodes[1]
@@ -344,8 +344,6 @@ class Demonstration:
             case MemberDead() if fact.node != self._victim.id or self._killed is None:
                 self._falsely_dead.add(fact.name)
                 self._print_above_bar(f"{fact.name} is declared dead: {fact.reason}")
-            case _:
-                pass
 
     # -- 4: tasks
 

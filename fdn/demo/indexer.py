@@ -23,13 +23,7 @@ class FileSource(msgspec.Struct, frozen=True):
 
 
 class Indexed(msgspec.Struct, frozen=True):
-    """An index entry, and the node that made and holds it.
-
-    Attributes:
-        entry: The file's entry.
-        node: The node's name.
-        pid: The node's process id. A restarted node has lost the entries of its former process.
-    """
+    """An index entry, and the node that made and holds it. A restarted node has lost the entries of its `pid`."""
 
     entry: IndexEntry
     node: str

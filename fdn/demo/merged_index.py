@@ -36,9 +36,6 @@ class MergedIndex:
         """Return the sorted paths whose entries are in the memory of the process `pid`."""
         return sorted(path for path, result in self.results.items() if result.pid == pid)
 
-    def bytes_indexed(self) -> int:
-        return sum(result.entry.size for result in self.results.values())
-
     def is_complete(self, files: Collection[str]) -> bool:
         """Return whether the index has exactly these files."""
         return self.results.keys() == set(files)

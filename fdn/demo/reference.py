@@ -15,12 +15,7 @@ __all__ = ("ReferenceResult", "index_all")
 
 
 class ReferenceResult(msgspec.Struct, frozen=True):
-    """The index that a single process has computed.
-
-    Attributes:
-        entries: The entries, by path.
-        seconds: The time that it took, reading the files included.
-    """
+    """The index that a single process has computed, by path. `seconds` includes reading the files."""
 
     entries: dict[str, IndexEntry]
     seconds: float

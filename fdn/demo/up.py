@@ -87,7 +87,8 @@ async def up(options: UpOptions, reporter: ClusterReporter) -> int:
     Raises:
         Error: The cluster could not be started, or the demonstration could not be completed.
     """
-    cluster = LocalCluster(_with_app(options))
+    apps = (*options.plan.apps, APP) if options.demo else options.plan.apps
+    cluster = LocalCluster(dataclasses.replace(options.plan, apps=apps))
     dashboard_stack = contextlib.AsyncExitStack()
     with Interrupt() as interrupt:
         status = INTERRUPTED
@@ -235,7 +236,3 @@ async def _watch_members(cluster: LocalCluster, reporter: ClusterReporter) -> No
                 finally:
                     thread.submit(client.close)
             await asyncio.sleep(_POLL_S)
-
-
-def _with_app(options: UpOptions) -> ClusterPlan:
-    return dataclasses.replace(options.plan, apps=(*options.plan.apps, APP)) if options.demo else options.plan

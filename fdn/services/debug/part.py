@@ -231,11 +231,9 @@ class DebugPart(Part):
         Returns:
             The process's id, its last line number, the number of skipped lines, and the matching lines by number.
         """
-        process, dispatcher, node = (
-            f"{_INTERPRETER_ID}-{os.getpid()}",
-            self.kernel.dispatcher,
-            self.kernel.identity.name,
-        )
+        process = f"{_INTERPRETER_ID}-{os.getpid()}"
+        dispatcher = self.kernel.dispatcher
+        node = self.kernel.identity.name
         # a log line refers to its service through that service's `callees` object
         services = {id(it.callees): it.name for it in map(dispatcher.service, dispatcher.callees()) if it}
         after = query.cursor.get(process, 0)

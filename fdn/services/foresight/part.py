@@ -76,12 +76,8 @@ class ForesightPart(Part):
     async def _forecasts(self, query: ListForecasts) -> Findings[SeriesForecast]:
         def work(is_own: bool) -> Awaitable[Findings[SeriesForecast]]:
             make = functools.partial(self._forecast, query, is_own=is_own)
-            return self._run_shared(
-                # a forecast is reused for at most a sixth of its step
-                (query.NAME, query.ahead_s, query.peak, is_own),
-                make,
-                analysis.period_for(query.ahead_s)[1] / 6,
-            )
+            _, step_s = analysis.period_for(query.ahead_s)
+            return self._run_shared((query.NAME, query.ahead_s, query.peak, is_own), make, reuse_max_s=step_s / 6)
 
         return await self._gather(query, work, lambda it: (_ORDER.index(it.signal), -it.now, it.subject))
 

@@ -171,19 +171,15 @@ class ReplaceRemedy(Remedy):
     KIND = "replace"
 
     async def propose_steps(self, situation: Situation) -> list[HealingStep]:
-        steps, raft_statuses = (
-            [],
-            [it.raft_status for it in situation.members.values() if it.reachable and it.raft_status],
-        )
+        steps = []
         for gone in situation.of_kind("node_gone"):
             if (member := situation.members.get(gone.node)) is None or member.status != "dead":
                 continue
             under_replicated = [it for it in situation.of_kind(*_UNDER_REPLICATION) if gone.id in it.causes]
             curable = [it for it in under_replicated if self._has_spare_store(it)]
             has_vote = member.node in _voters(situation)
-            has_learner = any(it.role == "learner" for it in raft_statuses)
             # The duties that other members can take over. Each list is empty if its factor is false.
-            movable = ["vote"] * (has_vote and has_learner) + ["copies"] * bool(curable)
+            movable = ["vote"] * (has_vote and _has_learner(situation)) + ["copies"] * bool(curable)
             if movable or under_replicated or (has_vote and "consensus:margin" in situation.problems):
                 what = " and ".join(movable or ["vote"] * has_vote + ["copies"] * bool(under_replicated))
                 step = self.step(
@@ -219,12 +215,9 @@ class ReplaceRemedy(Remedy):
         return f"{action.node} came back" if member is not None and member.reachable else ""
 
     def has_helped(self, action: HealingAction, situation: Situation) -> bool:
-        has_learner = any(
-            it.reachable and it.raft_status and it.raft_status.role == "learner" for it in situation.members.values()
-        )
         has_vote = action.basis.rpartition("/")[0] in _voters(situation)
         # `problems[0]` is `node_gone`, and the rest are the under-replication problems (see `propose_steps`).
-        is_vote_lost = has_vote and has_learner and action.problems[0] in situation.problems
+        is_vote_lost = has_vote and _has_learner(situation) and action.problems[0] in situation.problems
         return not is_vote_lost and situation.problems.keys().isdisjoint(action.problems[1:])
 
     async def relapse(self, action: HealingAction, situation: Situation) -> str:
@@ -332,6 +325,12 @@ def _unreadable_store(damage: Problem, situation: Situation) -> Explanation:
 
 def _living(situation: Situation) -> list[str]:
     return [name for name, member in situation.members.items() if member.reachable]
+
+
+def _has_learner(situation: Situation) -> bool:
+    return any(
+        it.reachable and it.raft_status and it.raft_status.role == "learner" for it in situation.members.values()
+    )
 
 
 def _voters(situation: Situation) -> tuple[str, ...]:

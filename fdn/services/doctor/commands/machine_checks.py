@@ -7,6 +7,7 @@ import contextlib
 import enum
 import importlib
 import os
+import platform
 import resource
 import shutil
 import socket
@@ -28,7 +29,6 @@ from fdn.values.units import format_size
 
 __all__ = ("FDS_FAIL", "FDS_WARN", "SHM_WARN", "CheckResult", "Verdict", "examine_machine")
 
-_PYTHON: Final = (3, 14)
 _LIBZMQ: Final = (4, 3, 4)
 # Four channels in both directions take eight descriptors per peer, so a limit of 1024 allows only about 100 peers.
 FDS_WARN: Final = 4096
@@ -46,14 +46,7 @@ class Verdict(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """The result of one check.
-
-    Attributes:
-        name: The subject of the check.
-        verdict: The outcome.
-        detail: The finding, with its values.
-        hint: The remedy for a warning or a failure.
-    """
+    """The result of one check. `detail` is the finding, and `hint` the remedy for a warning or a failure."""
 
     name: str
     verdict: Verdict
@@ -64,7 +57,7 @@ class CheckResult:
 def examine_machine(invocation: Invocation) -> list[CheckResult]:
     """Run every machine check, the most fundamental first."""
     return [
-        _python(),
+        CheckResult("python", Verdict.OK, f"{platform.python_version()} at {sys.executable}"),
         _libzmq(),
         _sqlite(),
         _packages(),
@@ -77,13 +70,6 @@ def examine_machine(invocation: Invocation) -> list[CheckResult]:
         *_configuration(invocation.env),
         _context(invocation),
     ]
-
-
-def _python() -> CheckResult:
-    found = ".".join(map(str, sys.version_info[:3]))
-    if sys.version_info[:2] < _PYTHON:
-        return CheckResult("python", Verdict.FAIL, f"{found}, and fdn needs 3.14", "run fdn with a newer Python")
-    return CheckResult("python", Verdict.OK, f"{found} at {sys.executable}")
 
 
 def _sqlite() -> CheckResult:

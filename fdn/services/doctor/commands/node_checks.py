@@ -226,5 +226,4 @@ def _format_by_value(values: Mapping[str, str]) -> str:
 
 
 def _format_names(names: Iterable[str]) -> str:
-    listed = sorted(names)
-    return first_names(listed, _SHOWN_MAX)
+    return first_names(sorted(names), _SHOWN_MAX)

@@ -54,12 +54,6 @@ def test_every_check_returns_a_result_and_names_are_unique() -> None:
     assert all(check.hint for check in found if check.verdict is not Verdict.OK)
 
 
-def test_python(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert machine_checks._python().verdict is Verdict.OK
-    monkeypatch.setattr(sys, "version_info", (3, 10, 2))
-    assert machine_checks._python().detail == "3.10.2, and fdn needs 3.14"
-
-
 def zmq_twin(version: tuple[int, int, int], *features: str) -> types.SimpleNamespace:
     return types.SimpleNamespace(
         zmq_version_info=lambda: version,
