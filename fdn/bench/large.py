@@ -9,7 +9,7 @@ from typing import Any, Final
 from fdn.bench.plan import REPLY_TIMEOUT_S, ROUNDS, Pair, Plan, announced_rounds, endpoints, rotated, start_raw_pair
 from fdn.bench.worker import BenchProcess
 
-__all__ = ("KINDS", "SIZES", "LargePlan", "measure_large", "node_pair", "one_round", "rate_row")
+__all__ = ("KINDS", "SIZES", "LargePlan", "measure_large", "node_pair", "one_round", "rate_row", "rows")
 
 KINDS: Final = ("cast", "call", "raw")
 _MIB: Final = 1024 * 1024
@@ -57,7 +57,7 @@ def measure_large(plan: LargePlan) -> dict[str, Any]:
         "in_flight": plan.in_flight,
         "sent": sum(one["sent"] for one in every),
         "received": sum(one["received"] for one in every),
-        "rows": [rate_row(size, kind, of, rounds[size, "raw"]) for (size, kind), of in rounds.items()],
+        "rows": rows(rounds),
         "rounds": [
             {"size": size, "kind": kind, "mb_s": [round(one["mb_s"], 1) for one in of]}
             for (size, kind), of in rounds.items()
@@ -82,6 +82,11 @@ def one_round(kind: str, nodes: Pair, raw: Pair, workload: dict[str, Any], in_fl
     else:
         result = nodes.sender.request(kind, REPLY_TIMEOUT_S, in_flight=in_flight, **workload)
     return {**result, "mb_s": result["bytes"] / result["elapsed_s"] / 1e6}
+
+
+def rows(rounds: dict[tuple[int, str], list[dict[str, Any]]]) -> list[dict[str, Any]]:
+    """Return one row for each size and kind."""
+    return [rate_row(size, kind, of, rounds.get((size, "raw"), [])) for (size, kind), of in rounds.items()]
 
 
 def rate_row(size: int, kind: str, of: Sequence[dict[str, Any]], raw: Sequence[dict[str, Any]]) -> dict[str, Any]:
