@@ -95,7 +95,11 @@ _INPUTS: Final[dict[str, Schema]] = {
 def openapi_of(document: Schema, cluster: str, may: Callable[[str, str], bool], *, has_tokens: bool) -> Schema:
     """Return the OpenAPI document for the cluster's signatures, limited to those that `may(section, name)` allows."""
     visible = {
-        section: {name: it for name, it in document[section].items() if may(section, name)} for section in SECTIONS
+        # The gateway sends no request stream.
+        section: {
+            name: it for name, it in document[section].items() if "request_stream" not in it and may(section, name)
+        }
+        for section in SECTIONS
     }
     document = published(merge([document | visible]))
     paths: dict[str, Schema] = {}

@@ -32,7 +32,9 @@ def to_asyncapi(document: Schema, title: str) -> str:
             if (key := ids.get((kind, name))) is None:
                 key = ids[kind, name] = _free_id(f"{kind}.{name}", channels)
                 channels[key] = _channel(name)
-            operation = {"action": action, **_add_message(channels, key, word, _input(signature))}
+            operation: Schema = {"action": action, **_add_message(channels, key, word, _input(signature))}
+            if stream := signature.get("request_stream"):
+                operation["messages"] += _add_message(channels, key, "request_item", stream["items"])["messages"]
             if "description" in signature:
                 operation["description"] = signature["description"]
             if kind == "call":

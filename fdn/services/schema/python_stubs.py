@@ -189,6 +189,8 @@ class _StubWriter:
             yield from (f"    {line}" for line in self.function(name, signature, "self"))
 
     def function(self, name: str, signature: Schema, *first: str) -> list[str]:
+        if stream := signature.get("request_stream"):
+            first = (*first, f"{stream['parameter']}: collections.abc.AsyncIterator[{self._type(stream['items'])}]")
         parameters, result = ", ".join([*first, *self._parameters(signature)]), self._type(signature["result"])
         if signature.get("is_stream"):
             head = f"def {name}({parameters}) -> collections.abc.AsyncIterator[{result}]:"

@@ -3,6 +3,7 @@
 Each of `SECTIONS` maps a name to a signature. A signature has `input`, the schema of a request's value, and `result`.
 `parameters` lists the parameters' names in order, and `is_optional` says whether the input may be omitted. A service
 with one parameter takes that value itself. Every other input is an object of the arguments by name.
+A handler that takes a request stream also has `request_stream`, with its `parameter` and the schema of its `items`.
 
 `events` has the subscriptions, and `publications` the events that apps declare. A member of 0.6.0 lacks the latter.
 """
@@ -13,6 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from fdn.declarations import AppContents
+from fdn.messages.binding import signature_of
 from fdn.messages.json_forms.json_schema import (
     REF,
     Schema,
@@ -42,10 +44,8 @@ def describe_apps(apps: Iterable[AppContents], injectables: Mapping[type, object
     # Merging nothing gives an empty document.
     describer, document = TypeDescriber(), merge(())
     for contract, declared in (each for app in apps for each in contracts_of(app, injectables)):
-        # A handler that takes a stream of requests is left out.
-        if "request" not in contract.streams:
-            section = "streams" if contract.streams else _SECTION_OF[contract.kind]
-            document[section].setdefault(contract.name, _signature(contract, declared, describer))
+        section = "streams" if "reply" in contract.streams else _SECTION_OF[contract.kind]
+        document[section].setdefault(contract.name, _signature(contract, declared, describer))
     return merge([document | {"$defs": describer.definitions}])
 
 
@@ -97,6 +97,7 @@ def mixed_names(by_version: Mapping[str, Sequence[Schema]]) -> list[str]:
             for name, signature in document.get(section, {}).items():
                 definitions = referenced_definitions(signature, document["$defs"])
                 whole = {"input": signature["input"], "result": signature["result"], "$defs": definitions}
+                whole["request_stream"] = signature.get("request_stream", {}).get("items")
                 first = seen.setdefault((section, name), {})
                 if first.setdefault(version, whole) != whole or any(_contradict(it, whole) for it in first.values()):
                     mixed.add(name)
@@ -163,11 +164,15 @@ def _signature(contract: Contract, declared: Any, describer: TypeDescriber) -> S
         hints = annotations.hints_of(function, owner=owner)
     parameters = [annotations.signature(function).parameters[it.name] for it in contract.parameters]
     result = hints.get("return", Any)
-    if contract.streams:
+    if "reply" in contract.streams:
         # The result of a stream is the type of its items.
         result = next(iter(typing.get_args(result)), Any)
     fields = {it.name: describer.describe(hints.get(it.name, Any)) for it in parameters}
     signature = {**summary_of(function), "input": {}, "result": describer.describe(result, is_result=True)}
+    if "request" in contract.streams:
+        stream = signature_of(contract.name, function, strict=False).stream_name or ""
+        item = next(iter(typing.get_args(hints[stream])), Any)
+        signature["request_stream"] = {"parameter": stream, "items": describer.describe(item)}
     # A task with `*args`, `**kwargs` or positional-only parameters gets no description of its input.
     if any(it.kind not in (it.POSITIONAL_OR_KEYWORD, it.KEYWORD_ONLY) for it in parameters) and contract.kind == "task":
         return signature | {"is_optional": True}

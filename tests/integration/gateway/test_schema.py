@@ -5,6 +5,7 @@ import json
 import re
 import subprocess
 import sys
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import jsonschema
@@ -14,6 +15,9 @@ import pytest
 import fdn
 import fdn.sync
 from fdn.cli.root import run
+from fdn.services.gateway.openapi import openapi_of
+from fdn.services.schema.asyncapi import to_asyncapi
+from fdn.services.schema.python_stubs import to_python
 from fdn.services.schema.requests import DescribeCluster
 from fdn.services.schema.signature_document import describe_apps, merge, mixed_names
 from fdn.services.schema.typescript import to_typescript
@@ -149,6 +153,23 @@ def test_an_app_of_clients_has_its_services_and_events(tmp_path):
     document = json.loads(export(tmp_path / "api.json", f"{__name__}:engine"))
     assert document["services"]["generate"]["input"] == {"type": "string"}
     assert document["publications"]["loads.*"]["input"]["type"] == "integer"
+
+
+@virtual
+async def test_the_stub_of_a_handler_with_a_request_stream_calls_it():
+    app = fdn.App()
+
+    @app.service("total")
+    async def total(start: int, numbers: AsyncIterator[int]) -> int:
+        return start + sum([it async for it in numbers])
+
+    document = describe_apps([app], {})
+    assert document["services"]["total"]["request_stream"]["items"]["type"] == "integer"
+    assert "/total" not in str(openapi_of(document, "c", lambda *_: True, has_tokens=False)["paths"])
+    assert "request_item" in json.loads(to_asyncapi(document, ""))["channels"]["call.total"]["messages"]
+    exec(to_python(document), written := {"__name__": "written"})  # noqa: S102
+    async with Cluster(1, app=app) as cluster:
+        assert await cluster[0].proxy(written["Total"], "total")([1, 2], start=4) == 7
 
 
 def test_no_subscription_widens_a_declared_event_in_typescript():
