@@ -4,14 +4,16 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from fdn.messages.encoding import encode_inline
-from fdn.messages.expectations import Unfit
+from fdn.messages.expectations import Expectation, Unfit, expectation_of, fields_of, is_record
 from fdn.messages.pydantic_models import schemas_in
 from fdn.messages.read_back import ChangedValue, check_read_back
 from fdn.messages.typed_decoder import cached_decoder
-from fdn.messages.unset_fields import borrows_name
+from fdn.messages.unset_fields import LEAVES, SEQUENCES, borrows_name, is_model_instance
+from fdn.values.arrays import is_array
+from fdn.values.codecs import codec_of
 from fdn.values.type_notes import Note, with_note
 
-__all__ = ("has_hooks", "require_round_trip")
+__all__ = ("has_hooks", "holds_unknown_class", "require_round_trip")
 
 # The keys of a core schema, or of its config, under which a value can change.
 _HOOK_KEYS: Final = (
@@ -35,6 +37,38 @@ def _is_hook(schema: Mapping[str, Any]) -> bool:
     if kind is None:  # a config, or the fields of a record by name
         return any(schema.get(it) is True for it in _HOOK_KEYS)
     return isinstance(kind, str) and (kind.startswith("function-") or any(map(schema.get, _HOOK_KEYS)))
+
+
+def holds_unknown_class(model: Any) -> bool:
+    """Return whether a model holds, under `Any`, a value that only pydantic encodes. Inner models check themselves."""
+    if model.__pydantic_root_model__:
+        return _is_unknown(model.root, expectation_of(type(model).model_fields["root"].annotation))
+    expected = expectation_of(type(model))
+    fields = model.__dict__ | (getattr(model, "__pydantic_extra__", None) or {})  # a row from a database may lack it
+    return any(_is_unknown(it, expected.at(name)) for name, it in fields.items())
+
+
+def _is_unknown(value: Any, expected: Expectation) -> bool:
+    cls = type(value)
+    if cls in LEAVES or expected.is_plain or is_model_instance(value):
+        return False
+    if isinstance(value, Mapping):
+        if LEAVES.issuperset(map(type, (*value, *value.values()))):
+            return False
+        return any(_is_unknown(key, expected.keys) or _is_unknown(it, expected.at(key)) for key, it in value.items())
+    if isinstance(value, (*SEQUENCES, set, frozenset)):
+        if LEAVES.issuperset(map(type, value)):
+            return False
+        return any(_is_unknown(it, expected.at(index)) for index, it in enumerate(value))
+    if is_record(cls):
+        return any(_is_unknown(getattr(value, it.name, None), expectation_of(it.annotation)) for it in fields_of(cls))
+    if not expected.is_open or is_array(value) or codec_of(cls):
+        return False
+    try:
+        encode_inline(value)
+    except TypeError:
+        return True
+    return False
 
 
 def require_round_trip(model: Any, note: Note) -> None:

@@ -46,6 +46,7 @@ __all__ = (
     "adapter_of",
     "decodable",
     "dump_model",
+    "is_complete",
     "is_model",
     "is_path",
     "is_pydantic_class",
@@ -124,6 +125,14 @@ def is_model(kind: object) -> bool:
     """Return whether `kind` is a class that pydantic validates."""
     base = getattr(sys.modules.get("pydantic.main"), "BaseModel", _StandIn)
     return isinstance(kind, type) and issubclass(kind, (base, _StandIn))
+
+
+def is_complete(cls: Any) -> bool:
+    """Return whether pydantic can resolve a model's annotations. An outer model may do that for itself only."""
+    try:
+        return bool(cls.__pydantic_core_schema__)
+    except sys.modules["pydantic"].PydanticUserError:
+        return False
 
 
 def is_pydantic_class(kind: Any) -> bool:
@@ -343,7 +352,7 @@ def _validator_of(annotation: Any, *, reads_marks: bool = False) -> Callable[[An
     adapter = adapter_of(annotation)
     schemas: list[Mapping[str, Any]] = []
     with contextlib.suppress(pydantic.PydanticUserError):  # the first validation reports an unfinished class
-        schemas += schemas_in(adapter.core_schema)
+        schemas += schemas_in(dict(adapter.core_schema))
     if reads_marks and any(map(_sees_model, schemas)):
         core = importlib.import_module("pydantic_core")
         # An older pydantic lacks the keyword, and a pattern may need Python's `re`. The marks then apply afterwards.
@@ -432,8 +441,10 @@ def _model_validator(kind: Any, reads_marks: bool = False) -> Callable[[Any], An
 
 @functools.lru_cache(maxsize=1024)
 def plan_of(cls: Any) -> ModelPlan:
-    """Return the plan of a model's class."""
+    """Return the plan of a model's class, or raise `TypeError` if the class is incomplete."""
     clear_after_autoreload(plan_of)
+    if not is_complete(cls):
+        raise TypeError(f"{cls.__name__} is not fully defined; define its types, and call its model_rebuild()")
     schemas = [*schemas_in(cls.__pydantic_core_schema__)]
     by_alias = reads_own_aliases(cls.__pydantic_core_schema__)
     has_serializers = any(it.get("type") == "json" or any(map(it.get, _SERIALIZER_KEYS)) for it in schemas)
@@ -545,7 +556,8 @@ def _own_fields(value: Any, classes: frozenset[Any]) -> Any:
 def _shape_of(cls: Any, keys: tuple[Any, ...], given: frozenset[str]) -> tuple[list[Any], list[tuple[Any, Any]]]:
     """Return the keys of a dump with their marks; and that key and the name of each field that needs a visit."""
     clear_after_autoreload(_shape_of)
-    fields, flat_keys = fields_by_key(cls), plan_of(cls).flat_keys
+    fields = fields_by_key(cls)
+    flat_keys = plan_of(cls).flat_keys if is_complete(cls) else frozenset()
     written, nested = [], []
     for key in keys:
         name = fields[key][0] if key in fields else None

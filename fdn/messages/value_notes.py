@@ -25,7 +25,7 @@ from fdn.messages.expectations import (
     has_post_init,
     is_record,
 )
-from fdn.messages.pydantic_models import is_model, is_pydantic_dataclass, model_dump, plan_of
+from fdn.messages.pydantic_models import is_complete, is_model, is_pydantic_dataclass, model_dump, plan_of
 from fdn.values.arrays import plain_scalar
 from fdn.values.codecs import Codec, codec_of, known_forms
 from fdn.values.imported_modules import clear_after_autoreload
@@ -250,8 +250,15 @@ def _lineage(cls: Any) -> tuple[Any, ...]:
 
 def _model_describer(cls: Any, has_typed_fields: bool) -> Callable[[Any, Note], Note] | None:
     """Return the function that takes a model and the note of its fields, and returns the note of what travels."""
-    from fdn.messages.model_round_trip import has_hooks, require_round_trip
+    from fdn.messages.model_round_trip import has_hooks, holds_unknown_class, require_round_trip
 
+    def describe_incomplete(model: Any, given: Note) -> Note:
+        """Leave the model to the dump of its outer model, until `model_rebuild` has completed its class."""
+        describe_rebuilt = _model_describer(cls, True) if cls.__pydantic_complete__ else None
+        return describe_rebuilt(model, given) if describe_rebuilt else given
+
+    if not is_complete(cls):
+        return describe_incomplete
     is_checked = has_hooks(cls)
     if not (has_typed_fields or is_checked or cls.__pydantic_root_model__ or cls.model_config.get("extra") == "allow"):
         return None
@@ -264,8 +271,8 @@ def _model_describer(cls: Any, has_typed_fields: bool) -> Callable[[Any, Note], 
         if cls.__pydantic_root_model__:
             note_of(model.root, cls.model_fields["root"].annotation)  # only for its refusals
         note = _note_of(model_dump(model), ANYTHING)
-        # pydantic's dump converts the classes that it knows, such as `Fraction`, although they have a codec.
-        if is_checked or (known_forms.get({}) and note != given):
+        # pydantic's dump converts the classes that it knows, such as `Fraction`, with or without a codec.
+        if is_checked or (known_forms.get({}) and note != given) or holds_unknown_class(model):
             require_round_trip(model, note)
         return note
 

@@ -2,6 +2,7 @@
 
 from decimal import Decimal
 from fractions import Fraction
+from ipaddress import IPv4Address
 from typing import Any
 
 import msgspec
@@ -178,6 +179,38 @@ def test_a_model_whose_dump_would_bypass_the_codec_is_refused():
     assert read(sent(typed(of=Fraction(1, 2))), typed).of == Fraction(1, 2)
     with pytest.raises(fdn.BadRequest, match="annotate that place as Fraction"):
         sent(untyped(of=Fraction(1, 2)))
+
+
+@pytest.mark.parametrize("value", [Fraction(1, 3), 1j, IPv4Address(1)])
+def test_a_models_open_field_refuses_a_class_without_a_codec(value):
+    share = pydantic.create_model("Share", of=(Any, None), parts=(dict[str, list], {}), __config__={"extra": "allow"})
+    outer = pydantic.create_model("Outer", share=(share, ...))
+    models = share(of=value), share(parts={"a": [1, value]}), share(of={value: 1}), share(extra=value)
+    for model in *models, outer(share=models[0]), pydantic.RootModel[Any](value):
+        with pytest.raises(fdn.BadRequest, match="cannot be sent"):
+            sent(model)
+
+
+def test_a_model_that_pydantic_cannot_complete_is_refused():
+    inner = pydantic.create_model("Inner", part=("Undefined", None))
+    with pytest.raises(fdn.BadRequest, match="call its model_rebuild"):
+        sent([inner.model_construct()])
+    with pytest.raises(fdn.BadRequest, match="not fully defined"):
+        read(sent({"inner": {}}), pydantic.create_model("Outer", inner=(inner, ...)))
+
+
+def test_a_model_that_only_its_outer_model_completes_arrives():
+    class Inner(pydantic.BaseModel):
+        part: "Part | None" = None
+
+    class Part(pydantic.BaseModel):
+        price: Decimal
+
+    class Outer(pydantic.BaseModel):
+        inner: Inner
+
+    outer = Outer(inner={"part": {"price": 1}})
+    assert read(sent(outer), Outer) == outer
 
 
 def test_a_relay_without_the_registration_passes_an_errors_value_on():
