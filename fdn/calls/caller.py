@@ -95,6 +95,7 @@ class Caller(PendingCalls):
         returned: The casts that an instance has refused.
         rng: The source of jitter for backoff.
         streams: The streaming calls. `StreamCaller` sets it before any message arrives.
+        waiting_calls: The lines of `fdn.calls.readiness.place_in_line`.
         waiting_senders: The messages whose tasks wait for a link, an allowance or capacity.
     """
 
@@ -116,6 +117,7 @@ class Caller(PendingCalls):
         "limited",
         "may_note",
         "observer",
+        "waiting_calls",
     )
 
     def __init__(
@@ -134,6 +136,7 @@ class Caller(PendingCalls):
         links.service_of = directory.service_of
         self.links = self._links
         self.waiting_senders = links.senders
+        self.waiting_calls: dict[object, dict[asyncio.Event, None]] = {}
         self._has_lanes = settings.data.parallelism > 1
         self.allowances = self._connector.allowances
         self.limited = self.allowances.by_node

@@ -344,7 +344,7 @@ class ClientOperations:
 
         if self.core.cancel_as_late(stream):
             yield from self._wait_for_frame(stream, REASON_WAIT_S)
-        raise slot_error(stream.reply.error) or _silence_error(stream, timeout_s)
+        raise slot_error(stream.reply.error) or _silence_error(stream, timeout_s, is_first=True)
 
     def _wait_for_frame(self, stream: ReplyStream, timeout_s: float) -> Steps[bool]:
         """Wait for an item or the end of a stream. Return False after the timeout."""
@@ -707,10 +707,11 @@ class ClientOperations:
         return self._clock() + seconds
 
 
-def _silence_error(stream: ReplyStream, timeout_s: float) -> DeadlineExceeded:
+def _silence_error(stream: ReplyStream, timeout_s: float, *, is_first: bool = False) -> DeadlineExceeded:
+    option, item = ("first_timeout=", "the first item") if is_first else ("timeout=", "each item")
     return DeadlineExceeded(
         f"{stream.target} does not answer: no reply and no item in {timeout_s:g} s",
-        hint="allow more time with timeout= or --timeout; for a stream, it limits the wait for each item",
+        hint=f"allow more time with {option} or --timeout; for a stream, it limits the wait for {item}",
     )
 
 

@@ -16,6 +16,7 @@ Streams, acknowledged casts, and calls with `headers`, `policy`, `wait` or `item
 those paths must itself call `_check_running` and apply the interceptors.
 """
 
+import contextlib
 import functools
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from threading import get_ident
@@ -24,7 +25,7 @@ from typing import TYPE_CHECKING, Any, overload
 import msgspec
 
 from fdn.assembly.builder import Assembly
-from fdn.calls.readiness import require_healthy
+from fdn.calls.readiness import place_in_line, require_healthy, wait_turn
 from fdn.calls.reply_stream import Stream
 from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import Items, OpenCall
@@ -587,15 +588,22 @@ class NodeCallMethods(Assembly):
     async def _repeat(
         self, attempts: "CallAttempts", target: str, options: SendOptions | None, send: Callable[[], Awaitable[T]]
     ) -> T:
-        """Repeat `send` as `attempts` allows."""
+        """Repeat `send` as `attempts` allows. Waiting calls of one key make their first sends in order."""
 
-        def attempt() -> Awaitable[T]:
+        async def attempt() -> T:
             self._check_running()
             if attempts.waits:
                 require_healthy(self._caller, target, options)
-            return send()
+                if not turn.is_set():
+                    await wait_turn(turn, target, attempts.left_s())
+                    return await attempt()
+            place.close()
+            return await send()
 
-        return await attempts.run(attempt)
+        with contextlib.ExitStack() as place:
+            if attempts.waits:
+                turn = place.enter_context(place_in_line(self._caller, target, options))
+            return await attempts.run(attempt)
 
     async def _open_call(
         self,

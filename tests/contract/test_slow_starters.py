@@ -160,6 +160,7 @@ async def it_limits_the_first_item_separately(caller, host):
         with pytest.raises(fdn.DeadlineExceeded, match=r"in 0\.1 s") as late:
             await caller.stream(pauses, into=seen, **options)
         assert (seen, "concurrency" in str(late.value)) == (items, False)
+        assert items or "timeout=" not in late.value.hint.replace("first_timeout=", "")
 
 
 async def it_names_the_slot_that_a_stream_has_waited_for(caller, host):
@@ -295,6 +296,24 @@ def test_a_clients_waiting_calls_do_not_each_resend_their_payload(stage, monkeyp
         await asyncio.gather(*waiting)
 
     play(stage, "Client", "Node", case)
+
+
+def test_a_nodes_waiting_calls_of_one_key_begin_in_order(stage):
+    async def case(caller, host):
+        def begin(number):
+            send = caller.call if number % 2 else caller.stream
+            return asyncio.ensure_future(send(number, wait=True, key="k"))
+
+        begun = []
+        waiting = [*map(begin, range(20))]
+        await asyncio.sleep(1)
+        waiting.pop(0).cancel()
+        await caller.serve(host, lambda number: begun.append(number))
+        await asyncio.gather(*waiting, begin(20))
+        assert begun == [*range(1, 21)]
+        assert not caller.api._caller.waiting_calls
+
+    play(stage, "Node", "Node", case)
 
 
 @pytest.mark.parametrize("kind", ["Node", "Client"])
