@@ -25,8 +25,6 @@ class Lifespans:
     """Enters the lifespans of a node's apps in order, and exits them in reverse order. An instance is used once.
 
     Args:
-        apps: The apps whose lifespans run.
-        node: The argument of each lifespan.
         on_failure: Called in the lifespans' task when a lifespan fails after its set-up, for example in a task group
             around its `yield`. All other lifespans have been exited by then.
 

@@ -31,9 +31,7 @@ class Arrivals:
     """Waits for messages in flight, on the data plane's loop. Each wait returns quietly after its timeout.
 
     Args:
-        node: This node's id.
         flush_members: Requests `fdn.node.flushed` from the other members, for services and patterns. None means all.
-        timeout_s_max: The longest wait.
     """
 
     def __init__(
@@ -65,7 +63,6 @@ class Arrivals:
         await self._flush_members(None, None, self._timeout_s_max)
 
     async def close(self) -> None:
-        """End all waits."""
         await cancel_all(*self._tasks)
 
     def _open_round(self) -> _Round:

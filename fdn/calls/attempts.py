@@ -92,7 +92,6 @@ class OpenAttempts:
         self.switched: Callable[[], Iterable[Attempt]] = tuple
 
     def begin(self, node: str, target: str, options: SendOptions | None) -> OpenAttempt:
-        """Watch an attempt of the current task."""
         return OpenAttempt(self._open, node, target, options)
 
     def on_view(self, view: View) -> None:

@@ -267,7 +267,6 @@ class Caller(PendingCalls):
                 run.fill(rest, longest)
 
     def set_may_overfill(self, may_overfill: Callable[[str], bool]) -> None:
-        """Set `Connector.may_overfill`."""
         self._connector.may_overfill = may_overfill
 
     def _count_run(self) -> None:
@@ -279,7 +278,6 @@ class Caller(PendingCalls):
 
     @property
     def casts(self) -> int:
-        """The number of casts that this node has sent."""
         self._count_run()
         return self._n_casts
 
@@ -341,7 +339,6 @@ class Caller(PendingCalls):
         Args:
             timeout_s: The timeout of all attempts together. None means `calls.timeout_s`. An earlier deadline of the
                 current scope wins.
-            decoder: Decodes the result.
             retry: The retry settings. None means `calls.retries`.
             options: As for `cast_with`.
 
@@ -777,7 +774,6 @@ class Caller(PendingCalls):
         await self.returned.wait_capacity(target)
 
     async def sleep(self, seconds: float) -> None:
-        """Sleep on the data plane's loop."""
         await sleep_on(self._loop, seconds)
 
     def _too_large(self, target: str, size: int) -> BadRequest:

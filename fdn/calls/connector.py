@@ -36,8 +36,6 @@ class CallPath:
     Attributes:
         to: The target as it is sent on the wire.
         route: The route on which it was chosen.
-        instance: The instance's id.
-        node: The id of its node.
         link: The link to the node, or None for this node.
         send: Sends an envelope that needs credit, with its deadline as loop time.
         outlet: Makes the outlet for the call's request stream.

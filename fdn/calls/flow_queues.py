@@ -78,7 +78,6 @@ class WaitingMessage:
     Attributes:
         keys: The keys of the queues that hold the message now.
         turn: Set for the marker of a call, which its own task sends. It resolves when the earlier messages have left.
-        begin: Sends that call at its turn, or None.
     """
 
     __slots__ = ("arrived_at", "begin", "envelope", "flow", "keys", "send", "ticket", "turn")
@@ -183,20 +182,16 @@ class FlowQueues:
 
     @property
     def count(self) -> int:
-        """The number of waiting messages."""
         return sum(backlog.count for backlog in self._distinct_backlogs())
 
     def count_of(self, session: Session) -> int:
-        """Return the number of one session's waiting messages."""
         return self.backlogs[session].count if session in self.backlogs else 0
 
     def messages(self) -> Iterator[WaitingMessage]:
-        """Yield the waiting messages of all sessions."""
         for backlog in self._distinct_backlogs():
             yield from backlog.messages()
 
     def messages_of(self, session: Session) -> Iterable[WaitingMessage]:
-        """Return one session's waiting messages."""
         return self.backlogs[session].messages() if session in self.backlogs else ()
 
     @staticmethod

@@ -32,11 +32,7 @@ _EPSILON_MS: Final = 1  # a deadline written as 0 would mean "the receiver's def
 
 
 class ReplySink(Protocol):
-    """The receiver of the replies to this node's own calls. `PendingCalls` implements it.
-
-    Attributes:
-        streams: The streaming calls.
-    """
+    """The receiver of the replies to this node's own calls. `PendingCalls` implements it."""
 
     streams: OpenCalls
 
@@ -161,7 +157,6 @@ class DirectOutlet:
         self._deliver = deliver
 
     def try_send(self, envelope: Envelope) -> bool:
-        """See `Outlet.try_send`."""
         self._deliver(envelope)
         return True
 

@@ -89,7 +89,6 @@ class PendingCalls:
         self.streams.fail_peer(node, broken)
 
     def fail_services(self, node: str, services: Container[str], reason: str) -> None:
-        """End the calls in flight to some services of `node`."""
         for call_id, (callee, _, to, _) in list(self._pending.items()):
             # A target is `service.method`.
             if callee == node and to.rpartition(".")[0] in services:

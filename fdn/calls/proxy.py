@@ -90,13 +90,9 @@ def make_proxy(
     """Return an object with the public methods of `protocol`, each of which calls the service `name`.
 
     Args:
-        caller: The node or client that makes the calls.
         protocol: A Protocol, or any class whose methods are annotated.
         name: The service's name. The suffix `@node` selects one instance.
         retry: As for `Node.call`, for methods without a stream.
-        timeout: As for `Node.call` and `Node.stream`.
-        policy: As for `Node.call`.
-        match: As for `Node.call` and `Node.stream`.
         blocking: Whether the methods of `caller` block. The protocol may then declare plain functions and iterators.
 
     Raises:
@@ -179,7 +175,6 @@ class _ProtocolMethod:
     """One method of a Protocol: the encoding of its arguments as a payload, and the type of its reply.
 
     Attributes:
-        is_stream: Whether the reply is a stream.
         is_async: Whether it is written as `async def`. Its stream then needs `_AwaitableStream`.
         returns: The type of the result, or of an item; None for any.
     """

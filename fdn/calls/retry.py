@@ -65,7 +65,6 @@ class RetryDecider:
     Args:
         default: The default for calls without a `Retry`. These may not be idempotent, so they are retried only if they
             certainly did not run.
-        now: The current time.
     """
 
     def __init__(self, default: Retry, now: float) -> None:

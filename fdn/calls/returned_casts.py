@@ -121,7 +121,6 @@ class ReturnedCasts:
             await self._caller.sleep(_POLL_S)
 
     async def drain(self) -> None:
-        """Return when no cast waits."""
         while self._tasks:
             await asyncio.wait(self._tasks)
 

@@ -106,7 +106,6 @@ class SendBarrier:
         return self._next_round
 
     async def end_rounds(self) -> None:
-        """Cancel the rounds of `next_round`."""
         await cancel_all(*self._rounds)
         self._next_round = None
 

@@ -19,18 +19,15 @@ class SlidingWindowCounter:
         self._total = 0
 
     def add(self, now: float) -> None:
-        """Count one occurrence."""
         self._advance(now)
         self._counts[self._bucket % _BUCKETS] += 1
         self._total += 1
 
     def total(self, now: float) -> int:
-        """Return the count within the window."""
         self._advance(now)
         return self._total
 
     def clear(self) -> None:
-        """Reset the count to zero."""
         self._counts = [0] * _BUCKETS
         self._total = 0
 

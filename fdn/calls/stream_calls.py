@@ -57,16 +57,12 @@ class OpenCall:
     """An outgoing call whose reply or request may be a stream.
 
     Attributes:
-        to: The target, for errors.
         node: The node id or client id of the callee.
         instance: The id of the instance that serves the call. Its node may correct it with the first frame.
         callee: The identity that the callee's frames must have: its node id, or a client's session.
-        call_id: The id on the wire.
         received: The buffer of the reply.
         send_exempt: Sends a frame that needs no credit, such as CANCEL or CREDIT, to the callee.
-        sender: The sender of the request stream, or None.
         pump: The task that sends the request stream, or None.
-        ends_at: The deadline as loop time.
         first_reply: Resolves at the first reply, item or error, for the route's watcher. None without a watcher.
             At an item, its result is `stream_end`.
         stream_end: Resolves when a watched reply stream has ended. None before its first item.
@@ -281,7 +277,6 @@ class StreamCaller:
 
         Args:
             items: The request stream, or None. It is consumed as fast as the callee reads.
-            timeout_s: The timeout for sending the CALL.
             tried: The instances to choose only if there is no other.
             options: As for `Caller.cast_with`. The items of both directions use the same lane.
             first: As for `Caller.open_path`.
@@ -414,7 +409,6 @@ class StreamCaller:
             self.moves.on_peer_lost(callee, error)
 
     def fail_services(self, node: str, services: Container[str], reason: str) -> None:
-        """End the calls to some services of a node."""
         self.switch.promote(lambda call: call.callee == node)
         for call in list(self._open.values()):
             if call.callee == node and call.to.rpartition(".")[0] in services:
@@ -492,7 +486,6 @@ class StreamCaller:
         return True
 
     def on_credit(self, origin: Origin, envelope: Envelope) -> None:
-        """Handle a received CREDIT for a request stream."""
         call = self._call_of(origin, envelope)
         window = read_window(envelope.body)
         if call is not None and call.sender is not None and window is not None:

@@ -54,7 +54,6 @@ class SwitchedCall(msgspec.Struct, eq=False, kw_only=True):  # a plain class cos
         raise NotImplementedError
 
     def expire(self) -> None:
-        """Handle the deadline."""
         self.promote()
 
 

@@ -57,11 +57,7 @@ class _Member:
 
 
 class CallEnds:
-    """Detaches and redirects the calls of one node.
-
-    Args:
-        forwarded_calls: Returns the calls that the gateway forwards for a client.
-    """
+    """Detaches and redirects the calls of one node."""
 
     def __init__(
         self,
@@ -176,7 +172,6 @@ class CallEnds:
         return self.make_relay(call.to, caller, callee, ends_at, tasks)
 
     def make_relay(self, target: str, caller: Leg, callee: Leg, ends_at: float, tasks: TaskSet) -> CallRelay:
-        """Return a relay with this node's windows."""
         host = RelayHost(self._node, self._streams.window, self._caller.address_of, tasks)
         return CallRelay(target, caller, callee, ends_at, host)
 

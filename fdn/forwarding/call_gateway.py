@@ -181,7 +181,6 @@ class Gateway:
 
     @property
     def count(self) -> int:
-        """The number of clients' calls in flight."""
         return self._in_flight
 
     def forward(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
@@ -237,7 +236,6 @@ class Gateway:
         return len(bodies)
 
     def forward_reply(self, forwarded: ForwardedCall, body: Body) -> bool:
-        """See `SwitchedCall.forward_reply`."""
         session, envelope, meters = forwarded.origin, forwarded.envelope, self._meters
         reply = Envelope(_REPLY, "", envelope.id, 0, None, body)
         try:
@@ -280,7 +278,6 @@ class Gateway:
         return True
 
     def promote(self, forwarded: ForwardedCall) -> "asyncio.Task[None]":
-        """See `SwitchedCall.promote`."""
         if forwarded.job is not None:
             forwarded.job.ensure_job()
         target, node = forwarded.envelope.to, forwarded.node

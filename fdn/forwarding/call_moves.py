@@ -104,7 +104,6 @@ class _Entry:
         window: The former node's window, which bounds those frames.
         early_left: The frames and bytes that `early` may still take.
         commit: The former node's final state, while some of its frames are missing.
-        is_moving: Whether a task moves it away.
         changed: Set after each frame, for that task.
     """
 
@@ -131,7 +130,6 @@ class CallMoves:
     """The relays of one node, and its part in each move: as the former node, the next node, or the other end.
 
     Args:
-        sessions: The open sessions of clients.
         occupy: Counts a running call of a serving client, and returns the function that ends the count.
         service_of: Takes a client's id and one of its targets. Returns the name of the target's service.
         relays_max: The number of relays above which this node reserves none.
@@ -185,7 +183,6 @@ class CallMoves:
         self._start_polling()
 
     async def drain(self) -> None:
-        """Return when no call needs this node."""
         while self.count:  # noqa: ASYNC110
             await asyncio.sleep(_DRAIN_POLL_S)
 

@@ -45,10 +45,7 @@ class LegState(msgspec.Struct):
 
     Attributes:
         node: The id of the member at the leg's end. Empty for the client.
-        call_id: The call's id on this leg.
-        sent: The items that the relay has sent on this leg.
         credit: The items that the leg's end has granted.
-        received: The items that have arrived on this leg.
         granted: The items that the relay has granted. None if the leg's end sends no stream.
         is_over: Whether the leg's end has ended the call, or is lost.
         instance: The id of the serving instance, until the first frame of the reply has told it to the caller.
@@ -68,7 +65,6 @@ class RelayHost(NamedTuple):
     """What a relay needs of its node.
 
     Attributes:
-        node: The node's id, for errors.
         window: The items and bytes that a relay buffers for each direction.
         address_of: Returns the text that addresses an instance.
     """
@@ -85,7 +81,6 @@ class Leg:
     Attributes:
         origin: The route to the leg's end. None if that end had finished before the relay came to this node.
         outlet: Carries the leg's items in order. None before its first use.
-        frames: The frames that wait for this leg.
         queued: The number and the bytes of the items among `frames`.
         has_switched: Whether the leg's end sends its further frames to the relay's next node.
         is_blocked: Whether a frame is being sent, or waits for space in the outlet.
@@ -101,13 +96,11 @@ class Leg:
         self.is_blocked = False
 
     def put(self, kind: int, to: str, body: Body) -> None:
-        """Queue a frame for this leg."""
         if kind == Kind.ITEM:
             self.queued = _plus(self.queued, 1, len(body))
         self.frames.append(Envelope(kind, to, 0, 0, None, body.copy() if len(body) <= _COPIED_BYTES_MAX else body))
 
     def clear(self) -> None:
-        """Drop the queued frames."""
         self.frames.clear()
         self.queued = (0, 0)
 
@@ -124,10 +117,6 @@ class Leg:
 
 class CallRelay:
     """Passes the frames of one call between its two legs, each within its window.
-
-    Args:
-        target: The called name.
-        ends_at: The deadline as loop time.
 
     Attributes:
         is_frozen: Whether the relay only queues frames, because it moves.
@@ -150,7 +139,6 @@ class CallRelay:
         return any(it.state.is_over for it in self.legs) and not any(it.frames for it in self.legs)
 
     def other(self, leg: Leg) -> Leg:
-        """Return the opposite leg."""
         return self.callee if leg is self.caller else self.caller
 
     def on_frame(self, leg: Leg, frame: Envelope) -> None:

@@ -88,7 +88,6 @@ class ClientCensus:
         return backlogs
 
     def on_report(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """Handle a client's report."""
         if not isinstance(origin, Session) or origin not in self._reports:
             return
         try:
@@ -109,7 +108,6 @@ class ClientCensus:
             origin.client.on_refused("event.in", Envelope(Kind.EVENT, subject, meta=envelope.meta), BadRequest(reason))
 
     def session_closed(self, session: Session) -> None:
-        """Forget a client's report."""
         self._reports.pop(session, None)
         self._end_wait(session)
 

@@ -27,9 +27,7 @@ class ClientGoodbyes:
     """Waits for the sessions of clients. The callers set the timeouts.
 
     Args:
-        sessions: The open sessions of clients.
         sent_to: Returns the bytes sent to each session that subscribes, serves or works. None means that more waits.
-        end_session: Ends a client's session, with a reason.
     """
 
     def __init__(

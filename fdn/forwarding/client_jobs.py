@@ -174,11 +174,7 @@ class ForwardedJob(SwitchedCall, eq=False):
 class ClientJobs(WorkerTasks):
     """One instance: a client's registration of one service. Each job in `_running` takes one of the client's slots.
 
-    Args:
-        end_session: Ends a client's session, with a reason.
-
     Attributes:
-        id: The client's id.
         number: The id of the client's SUBSCRIBE.
         switches: The switch of each of its targets.
         shared: The number of jobs in shared queues for which this client was chosen.
@@ -293,7 +289,6 @@ class ClientJobs(WorkerTasks):
         return self.can_send and not (self._jobs and self._jobs[0] < forwarded)
 
     def has_refused(self, cast: Envelope) -> bool:
-        """See `WorkerTasks.has_refused`."""
         return bool(self._unfit_casts) and _hash_of(cast) in self._unfit_casts
 
     def ping(self) -> bool:
@@ -319,14 +314,12 @@ class ClientJobs(WorkerTasks):
     # -- waiting jobs
 
     def put(self, job: Any) -> bool:
-        """See `WorkerTasks.put`."""
         if self.queued >= self._queue_max and self.full:
             return False
         self.put_overflow(job)
         return True
 
     def put_overflow(self, job: Any) -> None:
-        """See `WorkerTasks.put_overflow`."""
         forwarded = ForwardedJob(self, job.origin, job.envelope, 0.0, job.deadline_at, job)
         forwarded.call_id = self._streams.next_id()
         self.switches[job.envelope.to].enqueue(forwarded)
@@ -373,7 +366,6 @@ class ClientJobs(WorkerTasks):
         return taken
 
     def waiting(self) -> Iterable[object]:
-        """See `WorkerTasks.waiting`."""
         return [it.job for it in self._jobs]
 
     def stop_accepting(self) -> list[Any]:

@@ -36,7 +36,6 @@ class ClientLiveness:
         clients: All serving clients of the node. Their number sets the ping interval.
 
     Attributes:
-        has_begun_feature: Whether the client has the feature `begun`.
         is_blocked: Whether a ping has timed out, and is still unanswered.
         is_frozen: Whether the client has been blocked for a long time.
         is_unreachable: Whether the client is blocked, and its host has stopped acknowledging packets.
@@ -76,7 +75,6 @@ class ClientLiveness:
         return ping.done()
 
     def close(self) -> None:
-        """Stop pinging."""
         cancel(self._ping_task, self._watching, self._freeze_timer)
 
     def _start(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":

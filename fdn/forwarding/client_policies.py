@@ -24,10 +24,6 @@ class ClientPolicies:
 
     Args:
         resilient: Returns the node's resilient caller, which is built at its first use.
-        is_stopping: Returns whether the node stops.
-
-    Attributes:
-        are_configured: Whether the node's settings have a policy.
     """
 
     def __init__(
@@ -51,7 +47,6 @@ class ClientPolicies:
     def open(
         self, call: Envelope, send: Callable[[str], Awaitable[OpenCall]], options: SendOptions | None
     ) -> Awaitable[OpenCall]:
-        """Open a streaming call; see `ResilientCaller.open`."""
         return self._resilient().open(call.to, send, options, _policy_of(call))
 
     def has_rate(self, target: str) -> bool:

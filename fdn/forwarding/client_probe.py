@@ -19,11 +19,7 @@ _PROBE_S: Final = 1.0  # between two probes of one client
 
 
 class ClientProbe:
-    """Probes the watched clients periodically.
-
-    Args:
-        end_session: Ends a client's session, with a reason.
-    """
+    """Probes the watched clients periodically."""
 
     def __init__(self, end_session: Callable[[Session, str], None], loop: asyncio.AbstractEventLoop) -> None:
         self._end_session = end_session
@@ -44,7 +40,6 @@ class ClientProbe:
             del self._watched[session]
 
     def close(self) -> None:
-        """Stop probing."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

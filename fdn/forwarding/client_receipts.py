@@ -96,7 +96,6 @@ class PlainReceipts:
             self._timer = self._loop.call_later(_MARK_S, self._mark)
 
     def receipts(self) -> list[Receipt]:
-        """Return the open receipts."""
         return [receipt for _, receipt in self._open]
 
     def close(self) -> None:

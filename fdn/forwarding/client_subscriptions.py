@@ -184,7 +184,6 @@ class ClientSubscriptions:
         self.on_resubscribed: Callable[[Session, int, str, int], None] = lambda session, number, node, epoch: None
 
     async def close(self) -> None:
-        """End all subscriptions."""
         for key in self._forwarding:
             self._announce_lost(key)
         self._unconfirmed.clear()
@@ -206,11 +205,9 @@ class ClientSubscriptions:
         return {(it.pattern, it.queue) for it in subscriptions}
 
     def counts(self) -> Iterator[tuple[Session, int]]:
-        """Yield each session with the number of its subscriptions."""
         return ((session, len(numbers)) for session, numbers in self._numbers.items())
 
     def windows(self) -> Iterator[tuple[Session, ClientWindow]]:
-        """Yield the session and the send window of each subscription."""
         return ((session, window) for (session, _), window in self._windows.items())
 
     def drain_all(self) -> None:
@@ -423,7 +420,6 @@ class ClientSubscriptions:
                 yield Bottleneck(receiver, subject, queue.count)
 
     def session_closed(self, session: Session) -> None:
-        """End the subscriptions of a client whose session has ended."""
         for number in list(self._numbers.get(session, ())):
             self._end_with_connection(session, number)
 

@@ -76,11 +76,9 @@ class TargetSwitch:
         return len(self._clients) + (self._own_method(self._target) is not None) > 1
 
     def any_method(self) -> Method:
-        """See `ClientTarget`."""
         return self.registered[0].service.methods[self._target]
 
     def choose(self, meta: Mapping[int, Any] | None) -> Method | None:
-        """See `ClientTarget`."""
         if not (ids := self.candidates(meta)):
             return None
         chosen: str | None

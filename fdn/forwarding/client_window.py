@@ -75,7 +75,6 @@ class ClientWindow:
         number: The id of the client's SUBSCRIBE.
 
     Attributes:
-        has_marks: Whether the client has the feature `marks`.
         is_paced: Whether the window counts every event, because the publishers wait for this member of a queue group.
         is_closed: Whether further messages must wait at the node.
         is_stuck: Whether the client has reported a lasting holdup.

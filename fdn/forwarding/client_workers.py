@@ -103,7 +103,6 @@ class RemoteWorker:
         peer: The client's id, as the access rules know it.
         start: Runs a coroutine until the node stops.
         rule: The action and subject for which the client must stay authorized, or None.
-        reads_notes: Whether it reads type notes.
         is_leaving: Whether it accepts no further run.
         is_blocked: Whether it accepts no run for now.
         running: The number of runs to which it has not replied.
@@ -344,7 +343,6 @@ class ClientWorkers:
     Args:
         load: Returns a started part by name.
         connected: Sends an envelope to clients on `coordination`, and returns the ids of those that are connected.
-        end_session: Ends a client's session, with a reason.
 
     Attributes:
         all: The workers that accept runs, or still have open runs.
@@ -390,7 +388,6 @@ class ClientWorkers:
             self._probing = self.start(self._probe())
 
     def of(self, session: Session) -> list[ClientWorker]:
-        """Return the workers of one connection."""
         return [it for it in self.all if it.session is session]
 
     def recheck_access(self, check_access: Callable[[str, str, str], Error | None]) -> None:
@@ -404,7 +401,6 @@ class ClientWorkers:
         return self._tasks.spawn(work)
 
     async def close(self) -> None:
-        """Cancel all background tasks."""
         await cancel_all(*self._tasks)
 
     async def _admit(self, worker: ClientWorker, options: dict[str, Any]) -> None:

@@ -25,7 +25,6 @@ class ForwardedCall(SwitchedCall, eq=False):
     """One CALL of a client that the gateway forwards.
 
     Attributes:
-        began: The loop time of its arrival.
         scope: Its trace and headers. None for a switched call that has neither.
         node: The node that load balancing has chosen, or empty.
         instance: The instance that it has chosen there, or empty.
@@ -36,7 +35,6 @@ class ForwardedCall(SwitchedCall, eq=False):
         turn: Resolves when the earlier casts of its flow have left. None if no cast was queued.
         at_turn: The task that runs the call from its turn on, while `task` waits for it. Otherwise None.
         sender: The sender of the streamed reply. None while the call is switched.
-        incoming: The request stream, or None.
         watched: Whether the client is probed while this call is in flight.
         job: The job of a client of this node that bypasses the dispatcher, or None. See `ClientJobs.begin_local`.
         is_withdrawn: Whether the client has lost its session or its permission.
@@ -69,17 +67,14 @@ class ForwardedCall(SwitchedCall, eq=False):
 
     @property
     def options(self) -> SendOptions | None:
-        """The send options that the client has given."""
         return options_from_wire(self.envelope.meta)
 
     @property
     def has_stream(self) -> bool:
-        """Whether the client sends a stream, or reads one."""
         return self.incoming is not None or self.reads_stream
 
     @property
     def reads_stream(self) -> bool:
-        """Whether the client accepts a streamed reply."""
         return MetaKey.WINDOW in (self.envelope.meta or ())
 
     @property

@@ -64,12 +64,10 @@ class FullClients:
             self._schedule()
 
     def forget(self, client: ClientJobs) -> None:
-        """Stop checking a client."""
         self._watched.pop(client, None)
         self.announced.discard(client)
 
     def close(self) -> None:
-        """Stop checking all clients."""
         cancel(self._timer)
 
     def _schedule(self) -> None:

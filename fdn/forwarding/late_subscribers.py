@@ -72,12 +72,10 @@ class LateSubscribers:
         self._unsubscribe(origin, envelope, ticket)
 
     def session_closed(self, session: Session) -> None:
-        """Forget a client that has left."""
         self._waiting.pop(session, None)
         cancel(self._notices.pop(session, None))
 
     async def close(self) -> None:
-        """Stop the notices."""
         await cancel_all(*self._notices.values())
 
     async def _move(self, session: Session) -> None:

@@ -101,7 +101,6 @@ class OvertakenMessages:
                 origin.listener.count_unexpected(origin.source, 1)
 
     async def close(self) -> None:
-        """Stop dropping."""
         await cancel_all(*self._tasks)
 
     def _announce(self, channel: Channel, lost: LostConnection, to: str) -> None:

@@ -65,12 +65,10 @@ class WaitingReports:
         self._call_ids[session] = call_id
 
     def session_closed(self, session: Session) -> None:
-        """Forget a session."""
         self._clear.pop(session, None)
         self._call_ids.pop(session, None)
 
     async def close(self) -> None:
-        """Send no further report."""
         await cancel_all(*self._tasks)
 
     async def _report(self, session: Session) -> None:

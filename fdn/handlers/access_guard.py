@@ -28,7 +28,6 @@ class AccessGuard:
     """Checks each peer's messages against the access rules before their handlers run.
 
     Args:
-        node: This node's id, for errors.
         check_access: Takes a peer's id, an action from `fdn.keys.rules.ACTS`, and a name. Returns the denial, or None
             if the action is allowed.
 

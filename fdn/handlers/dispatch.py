@@ -87,16 +87,11 @@ class Dispatcher(ServiceTable):
     """The entry point for the messages of one node's services.
 
     Args:
-        node_name: The node's name, for handler contexts and errors.
-        node: The node's id, for errors.
         default_timeout_s: The timeout of a call that arrives without a deadline.
         body_bytes_max: The size limit of an encoded result.
         stream_window: The items and bytes of one request stream that this node buffers.
         interceptors: Wrap every handler.
         observer: Sees every handler run, refusal and stream item.
-
-    Attributes:
-        results: Encodes the results and errors of handlers.
     """
 
     __slots__ = ("_plain_bytes", "_run_inline")

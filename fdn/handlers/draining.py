@@ -24,8 +24,6 @@ class Stage(msgspec.Struct, frozen=True):
     """One stage of a drain: a kind of unfinished work to wait for.
 
     Attributes:
-        name: The stage's name in the report.
-        wait: Returns when the stage's work has finished.
         left: Returns the current number of unfinished items, such as calls, events or members.
     """
 
@@ -76,9 +74,7 @@ async def drain(
     """Wait for each stage in turn, and report its unfinished work. The node's shutdown disposes of that work.
 
     Args:
-        stages: The stages in execution order.
         left_s: Returns the time that is left for all stages together.
-        on_stage_end: Called with the result of each stage when it ends.
     """
     done: list[DrainStage] = []
     for stage in stages:

@@ -26,7 +26,6 @@ class WatchedReceiver(NamedTuple):
         owner: The object that identifies the receiver across polls.
         name: The name of the service, or the pattern of the subscription.
         client: The id of its client, or empty for this node.
-        client_name: The name of its client.
     """
 
     owner: object
@@ -77,7 +76,6 @@ class HoldupWatch:
         return owner in self._stuck
 
     async def close(self) -> None:
-        """Stop polling."""
         self._timer.cancel()
 
     def _poll(self) -> None:

@@ -50,7 +50,6 @@ def inject(target: Any, injectables: Mapping[type, object], *, builds: bool = Tr
 
     Args:
         target: A class, a function or an instance.
-        injectables: The injectable values by type.
         builds: False returns such a class as a `Construction`, so that its service chooses the constructor's thread.
 
     Raises:

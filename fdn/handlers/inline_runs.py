@@ -34,7 +34,6 @@ def run_inline(
 
     Args:
         on_failure: Called with the target and a handler's exception. An exception from a signal is also re-raised.
-        fresh_context: Makes a context for the handlers.
         observer: Sees each cast, as sent by `peer`.
         on_result: Called with each result other than None, unless there is an observer.
 

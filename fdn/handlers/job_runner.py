@@ -44,7 +44,6 @@ class JobRunner:
     """Runs the handlers of one node's services.
 
     Args:
-        node_name: The node's name, for each handler's `Context`.
         interceptors: Wrap every handler.
     """
 
@@ -153,7 +152,6 @@ class JobRunner:
         return reply
 
     def context(self, caller: str, envelope: Envelope, scope: Scope) -> Context:
-        """Return the `Context` that describes a message to its handler."""
         return context_of(self._receiver, scope, caller, envelope.to, attempt_of(envelope.meta), key_of(envelope.meta))
 
     async def _run_job(

@@ -93,8 +93,6 @@ class CallJob(Job, eq=False):
     """A received CALL on its way through a mailbox and a worker.
 
     Attributes:
-        sender: The sender of the streamed reply, or None.
-        incoming: The request stream, or None.
         admitted_at: The loop time at which a call that has queued got its worker, or 0.0.
         is_passed_on: Whether the call was forwarded to another node, which has run and counted it.
         is_withdrawn: Whether its CANCEL had the body `WITHDRAWN`.

@@ -21,8 +21,6 @@ class ResultEncoder:
     """Encodes the results and errors of one node's handlers.
 
     Args:
-        node: This node's id, for errors.
-        body_bytes_max: The size limit of an encoded result.
         methods: The served methods by target, to count failures per service.
         may_note: Returns whether every member reads the type notes of values.
 

@@ -40,9 +40,7 @@ class ServiceTable(QueuedJobs):
 
     Attributes:
         workers_of: Returns the worker tasks of one of the node's own services by its name, or None.
-        own_method: Returns the method of one of the node's own services by its full name, or None.
         client_services: The services of clients by their names, oldest first, each with its mailbox.
-        client_targets: The targets of those services.
         wraps_handlers: Whether interceptors or an observer wrap every handler.
     """
 
@@ -130,7 +128,6 @@ class ServiceTable(QueuedJobs):
             method.workers, method.is_switched = mailbox, True
 
     def remove_client(self, service: Service) -> None:
-        """Remove a client's service."""
         del self.client_services[service.name][service]
         if not self.client_services[service.name]:
             del self.client_services[service.name]
@@ -218,7 +215,6 @@ class ServiceTable(QueuedJobs):
         return Offer(name, clients=(*clients,)) if offer is None else replace(offer, clients=(OWN_HANDLER, *clients))
 
     def service(self, name: str) -> Service | None:
-        """Return the node's own service with this name, or None."""
         return self._services.get(name)
 
     def method(self, target: str) -> Method | None:

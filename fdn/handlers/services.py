@@ -100,22 +100,18 @@ class Method:
         signature: Decodes a body into the handler's arguments.
         inline: Whether it is a plain `def` without threads or retries. It then runs before the next message is
             dispatched.
-        is_coroutine: Whether it is an `async def`.
         is_stream: Whether it is an async generator, whose reply is a stream.
         is_limited: Whether its runs have a time limit. Nothing can stop a plain `def` on the event loop.
-        executor: The executor with the threads of a plain `def`, or None.
         admission: Refuses the calls that cannot finish in time under overload.
         plain: Whether it is an `async def` without a context or request stream, whose coroutine needs no wrapper.
         fast_decode: Decodes the argument of a method that takes one argument and nothing else. None for other methods,
             and for a relayed method.
         decode_run: Decodes the arguments of several casts at once.
-        has_streams: Whether its reply or its request is a stream.
         idempotent: Whether it is marked as safe to run twice.
         relay: Forwards a job, undecoded, to the client or other cluster that serves the method. None for a local
             method.
         is_switched: Whether its relayed jobs begin without a task, and get a reply stream only when they need one.
         workers: The mailbox and worker tasks of its service. The dispatcher sets it.
-        service: The service that it belongs to.
     """
 
     __slots__ = (
@@ -214,11 +210,9 @@ class Service:
     """A named set of methods with one bounded mailbox and a bounded number of workers.
 
     Args:
-        name: The dotted name.
         target: A function, or an instance or class whose public methods are served. A class is instantiated without
             arguments, unless it comes as a `Construction`.
         version: The application's version of the service, for display and matching.
-        capabilities: Labels.
         concurrency: The number of calls that run at once in an `async def` or on threads. Further calls queue in the
             mailbox.
         mailbox_max: The number of jobs that may queue. Further calls get `Overloaded`, and further casts are dropped.
@@ -233,7 +227,6 @@ class Service:
         sheds: Whether late calls are refused under overload.
         learns_run_times: Whether run times count in those refusals. The service of an actor leaves that to each key.
         may_note: Returns whether the senders in the cluster write type notes.
-        timeout_s: The time limit of one run, or None.
 
     Raises:
         ConfigError: The name is invalid, there is no method to serve, or a handler's signature cannot be served.

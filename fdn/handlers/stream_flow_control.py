@@ -61,17 +61,13 @@ class StreamSender:
 
     Args:
         stream: `REPLY_STREAM` or `REQUEST_STREAM`.
-        call_id: The id of the call.
-        outlet: The transport of the items.
         window: The credit before the first CREDIT. None means no limit.
-        loop: The event loop.
 
     Attributes:
         items: The number of items sent.
         meta: The meta of the next ITEM or END, or None.
         failure: The error that ends all sending, or None.
         unsent: The item for which `send` waits, or None.
-        has_ended: Whether the END has been sent.
         sources: The open calls whose reply this sender relays. Only a hedged call has several.
     """
 
@@ -117,7 +113,6 @@ class StreamSender:
 
     @property
     def outlet(self) -> Outlet:
-        """The transport of the items."""
         return self._outlet
 
     @property
@@ -218,7 +213,6 @@ class StreamReceiver:
     Args:
         window: The items and bytes that may be buffered.
         grant: Sends a CREDIT with the given totals.
-        loop: The event loop.
         opened: Whether the sender has the first window already. Otherwise `open` grants it.
 
     Attributes:
@@ -271,7 +265,6 @@ class StreamReceiver:
 
     @property
     def unread(self) -> Sequence[Body]:
-        """The buffered items."""
         return self._items
 
     def redirect(self, grant: Callable[[Window], None]) -> None:
@@ -307,12 +300,7 @@ class StreamReceiver:
         return True
 
     def end(self, failure: Exception | None = None, discard: bool = False) -> None:
-        """Mark the end of the stream. Only the first call sets `failure`.
-
-        Args:
-            failure: The error, or None if the stream is complete.
-            discard: Whether to discard the unread items.
-        """
+        """Mark the end of the stream. Only the first call sets `failure`."""
         if discard:
             self._items.clear()
         if not self.ended:

@@ -106,7 +106,6 @@ class CastRun:
         return operator.length_hint(self._messages)
 
     def clear(self) -> None:
-        """Discard the remaining messages."""
         # exhausts the iterator
         collections.deque(self._messages, maxlen=0)
 
@@ -145,8 +144,6 @@ class WorkerTasks:
         end: Called with the job, its result, its error or None, and whether its deadline cancelled it. Must not raise.
         concurrency: The maximum number of tasks. They start on demand.
         queue_max: The number of jobs that may wait while every worker is busy.
-        loop: The event loop of the tasks.
-        name: The service's name, for the names of the tasks.
         callees: The set that records the names that the jobs call, or None.
         observer: Sees each message. With an observer, a job must have `activity`, `envelope` and `peer` after `begin`.
     """
@@ -322,11 +319,9 @@ class WorkerTasks:
         return next(filter(None, (wait_location(it._task) for it in runs if type(it) is _SuspendedJob)), "")
 
     def waiting(self) -> Iterable[object]:
-        """Return the queued jobs and runs."""
         return self._jobs
 
     def runs(self) -> list[CastRun]:
-        """Return the queued runs."""
         return [job for job in self._jobs if isinstance(job, CastRun)]
 
     def stop_accepting(self) -> list[Any]:
@@ -611,8 +606,6 @@ class _JobSeries:
     """The state of a series: consecutive jobs that share one coroutine and one context.
 
     Attributes:
-        context: The context in which the jobs run.
-        job: The current job, or the run of the current cast.
         left: The number of jobs that the series may still run.
         has_suspended: Whether `job` has suspended, which makes it the last job of the series.
     """

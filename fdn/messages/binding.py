@@ -64,9 +64,7 @@ class Signature:
     fields, as a subscriber does. Only such a handler may take an event.
 
     Attributes:
-        context_name: The parameter that gets the `Context`, or None.
         stream_name: The parameter that gets the request stream, or None.
-        stream_decoder: The decoder for the items of the request stream.
         names: The names of the parameters that the body provides.
         event_class: The event class that annotates the only parameter, or None. `arguments` then has its payload.
         hints: The annotations, with an event's replaced by the type of its payload.

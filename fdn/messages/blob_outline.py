@@ -101,7 +101,6 @@ class OutlineHasher:
                 self._end_chunk()
 
     def finish(self) -> BlobOutline:
-        """Return the outline of all hashed bytes."""
         if self._in_chunk:
             self._end_chunk()
         return BlobOutline(self._whole.digest(), self.size, self._chunk_bytes, bytes(self._chunk_digests))

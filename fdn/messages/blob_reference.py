@@ -18,7 +18,6 @@ class Reference(msgspec.Struct, frozen=True):
     """The data of extension type 4, a MessagePack map; unknown keys are ignored.
 
     Attributes:
-        id: BLAKE3-256 of the content.
         size: The bytes of the content.
         piece: The bytes of each chunk but the last.
         outline: BLAKE3-256 of the concatenated chunk digests.
@@ -33,7 +32,6 @@ class Reference(msgspec.Struct, frozen=True):
 
     @property
     def count(self) -> int:
-        """The number of chunks."""
         return -(-self.size // self.piece)
 
 

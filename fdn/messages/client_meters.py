@@ -99,7 +99,6 @@ class ClientMeters:
         return ClientMeter(identity.node, identity.name[:_NAME_CHARACTERS_MAX] or identity.node, figures, self)
 
     def close(self, meter: "ClientMeter") -> None:
-        """Note the end of a session."""
         meter.figures.sessions -= 1
         self.names[meter.figures.name] = self.names.pop(meter.figures.name)
 

@@ -40,7 +40,6 @@ class Receipt:
         hand_over: See `ReceiptTracker.hand_over`.
 
     Attributes:
-        envelope: The message.
         group: The queue group, or the target of a cast; empty if no other node can take the message.
         deadline_at: Loop time at which the message expires, or 0.0.
         open: Number of subscriptions, or services, that have not finished the message.

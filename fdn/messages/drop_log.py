@@ -20,7 +20,6 @@ class DropLog:
     """The dropped messages of one node or client.
 
     Args:
-        write: Logs one line.
         flush_after: Arranges a call of `flush` after the given seconds.
 
     Attributes:

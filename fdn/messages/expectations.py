@@ -79,7 +79,6 @@ class Expectation:
 
     Attributes:
         members: The alternatives, without their metadata.
-        classes: The classes of the members.
         is_open: Whether any value fits, as under `Any`.
         takes_subclasses: Whether pydantic's `SerializeAsAny` asks for the fields of a subclass.
     """
@@ -98,7 +97,6 @@ class Expectation:
 
     @functools.cached_property
     def fields(self) -> list[Field]:
-        """The fields of all members."""
         return [field for it in self.members for field in fields_of(it)]
 
     @functools.cached_property
@@ -108,7 +106,6 @@ class Expectation:
 
     @functools.cached_property
     def keys(self) -> "Expectation":
-        """The expectation for the keys of a map."""
         maps = (it for it in self.members if _is_subclass(class_of(it), collections.abc.Mapping) and not fields_of(it))
         return self if self.is_open else Expectation((*typing.get_args(it), Any)[0] for it in maps)
 

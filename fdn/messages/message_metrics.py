@@ -62,7 +62,6 @@ class Meter(HistogramMetric):
     Attributes:
         untimed: Messages that were only counted. Each gets the duration of the last `sample`, or 0.
         untimed_max: A plain handler need not be timed while `untimed` is below this number.
-        errors: Failures by the name of the exception.
         handler_faults: The part of `errors` that counts against the handler despite its class.
         retries: Further tries of outgoing calls.
         running: When each unfinished run began, by the `id` of an object of that run. Only `WorkMeters` has any.
@@ -250,7 +249,6 @@ class FoldedSubject(msgspec.Struct, eq=False):  # made for each span: a plain cl
 
     @property
     def activity(self) -> str:
-        """See `Meter`."""
         return self.meter.activity
 
     @property
@@ -265,7 +263,6 @@ class MeterTable:
 
     Attributes:
         known: A cache of `table[target]`, which hot paths try first. A meter is valid until the next look-up.
-        meters: Every meter by its target.
         declared: The patterns of subscriptions. They get meters of their own even in a full table.
     """
 
@@ -391,7 +388,6 @@ class Recorder(Observer):
     Args:
         targets_max: Targets recorded by name for each activity. 0 turns the recorder off.
         spans: Takes the span of each message.
-        warnings: The node's warnings, for the code that handles messages.
 
     Attributes:
         now: The loop's clock, without the method call around it where that is possible.
@@ -461,7 +457,6 @@ class Recorder(Observer):
         return send_timed if self.is_on else send
 
     def meters(self) -> list[Meter]:
-        """Return the meters of all messages."""
         return [meter for table in self.tables.values() for meter in table.meters.copy().values() if self.is_on]
 
 

@@ -111,7 +111,6 @@ class ModelDecoder:
         return bool(self._aliases) and self._rename(self._description, plain) > 0
 
     def convert(self, plain: Any) -> Any:
-        """Convert a prepared value to the type."""
         try:
             return msgspec.convert(plain, self.type, **self._options)
         except msgspec.ValidationError as error:

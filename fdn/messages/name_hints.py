@@ -30,7 +30,6 @@ class NameHints:
         bisect.insort(self._backwards, name[::-1])
 
     def remove(self, name: str) -> None:
-        """Remove a name that is in the set."""
         del self._features[name]
         del self._forwards[bisect.bisect_left(self._forwards, name)]
         del self._backwards[bisect.bisect_left(self._backwards, name[::-1])]

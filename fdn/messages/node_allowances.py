@@ -45,7 +45,6 @@ class NodeAllowances:
     Attributes:
         by_node: The allowances of the nodes that have a full receiver. It is usually empty, so test it first.
         publish: Called with a fact when a node begins or ceases to send allowances.
-        graph: The node's wait-for graph.
     """
 
     graph: WaitGraph
@@ -64,7 +63,6 @@ class NodeAllowances:
                 self.put(origin.peer, _notices.decode(envelope.body))
 
     def put(self, node: str, notice: dict[str, int]) -> None:
-        """Replace the allowances from one node."""
         now, channel = self._loop.time(), Channel.EVENTS if self._of_events else Channel.DATA
         if notice and node not in self.by_node:
             reason = f"a window of the receiver's work waits for {next(iter(notice))[:200]!r}"
@@ -83,7 +81,6 @@ class NodeAllowances:
                 self.put_reports(origin.peer, msgspec.msgpack.decode(envelope.body))
 
     def put_reports(self, node: str, notice: Any) -> None:
-        """Replace the reports from one node."""
         now = self._loop.time()
         if node not in self._reports:
             from fdn.messages.received_reports import Reports  # imported late, because most nodes never wait
@@ -93,7 +90,6 @@ class NodeAllowances:
         self._reports[node].put(notice, now)
 
     def report_on(self, node: str, receiver: str) -> Report:
-        """Return a node's current report on a receiver, or `NO_REPORT`."""
         return self._reports[node].of(receiver, self._loop.time()) if node in self._reports else NO_REPORT
 
     def reports_on(self, target: str) -> list[Report]:

@@ -204,7 +204,6 @@ class Offers(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         services: The services that may be called.
-        interests: The node's subscriptions.
         aside: The services that must not be called: external ones, and those that are not ready. They have a field of
             their own because versions before the registry call everything in `services`.
         moving: The names of the services whose clients still have to move from this draining node to another one.

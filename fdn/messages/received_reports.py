@@ -48,7 +48,6 @@ class Reports:
         return now >= self._heard_at + _KEPT_S
 
     def of(self, receiver: str, now: float) -> Report:
-        """Return the current report on a receiver, or `NO_REPORT`."""
         return self._reports.get(receiver, NO_REPORT) if now < self._heard_at + _VALID_S else NO_REPORT
 
     def receivers_of(self, target: str) -> list[str]:

@@ -69,7 +69,6 @@ class Route:
 
     Attributes:
         to: The address in the envelope.
-        nodes: The nodes of `instances`.
         next: Returns the node for the next message.
         only: The node id if there is exactly one; else empty.
         watch: Called for each call; None if calls are not watched.
@@ -159,12 +158,10 @@ class Route:
         return tried if not self.hosts or nodes.issuperset(self.nodes) else self._on(nodes)
 
     def owner_of(self, key: Key) -> str:
-        """Return the instance that owns a key."""
         owners = tuple(self.hosts) or self.instances
         return owners[0] if len(owners) == 1 else _owner_of_key(key, owners)
 
     def node_of(self, instance: str) -> str:
-        """Return the node of an instance."""
         return self.hosts.get(instance, instance)
 
     def instance_on(self, node: str, key: Key | None = None) -> str:

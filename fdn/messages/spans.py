@@ -80,7 +80,6 @@ class PassedRun(msgspec.Struct):
 
     Attributes:
         heads: The encoded subject and meta of each event. Only an event with a meta has a span.
-        count: The number of spans.
         texts: The outcome, by subject. Another subject's event was delivered.
         span_id: The id of the first event's span. The ids of the others differ from it by their places.
     """
@@ -95,7 +94,6 @@ class PassedRun(msgspec.Struct):
     span_id: bytes
 
     def spans(self) -> Iterator[RingEntry]:
-        """Yield the spans."""
         first_id = int.from_bytes(self.span_id)
         for place, (subject, meta) in enumerate(_unpack_heads(self.heads)):
             if meta:

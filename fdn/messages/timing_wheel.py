@@ -33,7 +33,6 @@ class TimingWheel(Generic[T]):
 
     Args:
         expire: Called with each item whose deadline has passed, after its removal. Must not raise.
-        loop: The event loop that provides the clock and the timer.
 
     Attributes:
         by_tick: The buckets, by the time multiplied by `TICKS_PER_S` and rounded down. A caller may add to a bucket.
@@ -49,7 +48,6 @@ class TimingWheel(Generic[T]):
         self._wakes_at = 0  # the bucket that `_timer` waits for
 
     def __len__(self) -> int:
-        """Return the number of pending items."""
         return sum(map(len, self.by_tick.values()))
 
     @property

@@ -89,7 +89,6 @@ class BinaryKeys:
     """Reads the marks of one value from `fdn.values.unset_marks.with_binary_keys`.
 
     Attributes:
-        count: The number of the binary keys that `omit` has found.
         has_marks: Whether an unset field has remained. Its key is then text with a mark.
     """
 

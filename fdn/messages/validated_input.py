@@ -31,7 +31,6 @@ class Input:
         is_new: Whether values can be new input. A step's arguments are the workflow's own values.
 
     Attributes:
-        type: The type that is decoded.
         has_validators: Whether pydantic has a part in the annotation, outside its models.
 
     Raises:

@@ -47,7 +47,6 @@ class WaitGraph:
         self._is_closed = False
 
     def close(self) -> None:
-        """Stop the timer."""
         self._is_closed = True
         cancel(self._timer)
 

@@ -39,7 +39,6 @@ class RecordAnnouncer:
     """Keeps this node's published record up to date. All methods run on the user's loop.
 
     Args:
-        compose: Returns the offers of all services.
         compose_one: Returns the offer of one service, or None if the service has ended.
         interests: Returns the events that this node subscribes to.
         of_clients: Returns the names that this node's clients serve, and the events that they subscribe to.
@@ -49,7 +48,6 @@ class RecordAnnouncer:
 
     Attributes:
         encoded: The record that was published last.
-        gossiped: The form of that record for the members.
         is_offering: Whether the node has started. Until then the record holds only what its clients offer.
     """
 

@@ -120,7 +120,6 @@ class HealthChecker:
         return _combined_status(running)
 
     def forget(self, service: str) -> None:
-        """Stop checking a service."""
         for one in self._running.pop(service, ()):
             cancel(one.task)
 
@@ -160,7 +159,6 @@ class HealthChecker:
         ]
 
     async def close(self) -> None:
-        """Stop all checks."""
         tasks = [one.task for running in self._running.values() for one in running if one.task is not None]
         for service in list(self._running):
             self.forget(service)

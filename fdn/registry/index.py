@@ -83,7 +83,6 @@ class InstanceIndex:
         return self._apply(changes)
 
     def services_of(self, node: str) -> Collection[str]:
-        """Return the services of which a node has an instance."""
         return self._by_node.get(node, {}).keys()
 
     def _apply(self, changes: list[Change]) -> list[Change]:
@@ -125,7 +124,6 @@ class InstanceIndex:
         return tuple(self.serving_by_id(target).values())
 
     def serving_by_id(self, target: str) -> Mapping[str, Instance]:
-        """Return `serving` by `Instance.id`."""
         if (found := self._by_id.get(target)) is None:
             if (held := self._by_target.get(target)) is None:
                 return {}

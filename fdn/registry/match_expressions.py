@@ -66,11 +66,7 @@ class _Ordering(NamedTuple):
 
 
 class Match:
-    """A parsed match expression.
-
-    Attributes:
-        text: The expression.
-    """
+    """A parsed match expression."""
 
     __slots__ = ("_orderings", "_preferences", "_test", "text")
 

@@ -25,7 +25,6 @@ class InstanceCondition(msgspec.Struct):
         check_status: The combined result of its health checks.
         is_held: Whether a caller or operator has held it, so that it takes no new calls.
         is_ejected: Whether self-healing has taken it out of service.
-        load: Its published load.
     """
 
     check_status: ServiceCheckStatus = msgspec.field(default_factory=ServiceCheckStatus)
@@ -54,12 +53,10 @@ class OwnInstances:
         self._changes = 0
 
     def condition(self, service: str) -> InstanceCondition:
-        """Return a service's mutable condition."""
         return self.conditions.setdefault(service, InstanceCondition())
 
     @property
     def external_count(self) -> int:
-        """The number of registered external services."""
         return len(self._external)
 
     def describe(self, description: ServiceDescription) -> None:
@@ -81,7 +78,6 @@ class OwnInstances:
         self._external[offer.name] = offer
 
     def endpoint_of(self, service: str) -> str:
-        """Return a service's `host:port`, or an empty string."""
         return self._described.get(service, _PLAIN).endpoint
 
     def deregister(self, service: str) -> None:
@@ -98,7 +94,6 @@ class OwnInstances:
         del self._external[service]
 
     def is_external(self, service: str) -> bool:
-        """Return whether a service is a registered external one."""
         return service in self._external
 
     def compose(self, declared: Iterable[Offer]) -> Offers:

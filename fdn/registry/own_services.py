@@ -33,18 +33,12 @@ class OwnServices:
     """Drives the health checks, load measurements and announcements of this node's services.
 
     Args:
-        settings: The limits and intervals.
-        loop: The user's loop.
-        rng: For the jitter of checks.
         call: Calls a target on this node, with a timeout in seconds.
         loads: Returns the load of each local service, from 0 (idle) to 1 (all its workers are busy).
         announce: Publishes this node's current offers; raises `Overloaded` if they are too large.
         announce_one: Publishes that one service has changed; raises `Overloaded` likewise.
         declared: Returns the offer of a service that this node serves, or None.
         counts_cpu: Whether the time that this thread spends computing counts as load.
-
-    Attributes:
-        checker: Runs the health checks.
     """
 
     def __init__(
@@ -102,7 +96,6 @@ class OwnServices:
             self.announce_soon()
 
     def end(self, service: str) -> None:
-        """Stop checking a local service that has ended."""
         self.checker.forget(service)
 
     def compose(self, declared: Iterable[Offer]) -> Offers:
@@ -179,7 +172,6 @@ class OwnServices:
             self.announce_soon()
 
     async def close(self) -> None:
-        """Stop all checks."""
         cancel(self._announcing, self._measuring)
         self._started = False
         await self.checker.close()

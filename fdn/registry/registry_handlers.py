@@ -49,8 +49,6 @@ def registry_handlers(
 
     Args:
         control: The control plane, on whose loop the handlers run.
-        registry: This node's registry.
-        own_services: The state of this node's own services.
         loop: The user's loop, to which `registry` and `own_services` belong.
     """
 

@@ -52,8 +52,6 @@ class RegistryDirectory:
     Attributes:
         index: All known instances. Callers only read it.
         queries: Finds instances by match expression.
-        watches: The open watches.
-        routes: The cached routes, by target.
         balance: Returns the picker among some instances of a target; None means round robin.
     """
 
@@ -185,16 +183,13 @@ class RegistryDirectory:
         return list(filter(wanted.test, found)), wanted
 
     def address_of(self, instance: str) -> str:
-        """Return the text that addresses an instance; see `Directory`."""
         member = self._view.members.get(instance)
         return instance if member is None else member.name
 
     def service_of(self, target: str) -> str:
-        """Return the service that a target belongs to; see `Directory.service_of`."""
         return self.index.service_of(target)
 
     def services_with(self, node: str, capability: str) -> set[str]:
-        """Return a node's services that have a capability; see `Directory.services_with`."""
         return {it.service for it in self.index.every() if it.node == node and capability in it.capabilities}
 
     def route_matching(self, target: str, match: str) -> Route:
@@ -221,7 +216,6 @@ class RegistryDirectory:
         return route
 
     def is_draining(self, node: str) -> bool:
-        """Return whether a member drains."""
         member = self._view.members.get(node)
         return member is not None and member.state is NodeState.DRAINING
 

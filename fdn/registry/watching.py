@@ -74,14 +74,12 @@ class Watches:
         self._closed = False
 
     def add(self, watch: Watch) -> Watch:
-        """Add a watch."""
         if self._closed:
             watch.end()
         self._watches.add(watch)
         return watch
 
     def notify(self, changes: Iterable[Change]) -> None:
-        """Queue each change at the watches of its service."""
         for watch in self._watches:
             for change in changes:
                 if watch.service in ("", change.instance.service):

@@ -32,11 +32,7 @@ _SLICE_S: Final = 0.02
 
 
 class TaskSet(set[asyncio.Task[Any]]):
-    """The unfinished tasks of one owner.
-
-    Args:
-        name: The name of the tasks that `spawn` starts.
-    """
+    """The unfinished tasks of one owner."""
 
     def __init__(self, name: str | None = None) -> None:
         super().__init__()

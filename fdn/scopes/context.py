@@ -448,7 +448,6 @@ def received_scope(
     """Return the scope of a message's handler: a new span whose parent is the sender's.
 
     Args:
-        starts_trace: Whether a message without a trace starts one.
         expiry_at: The message's expiry, unless `meta` states it.
     """
     if _EXPIRES_MS in meta and type(left_ms := meta[_EXPIRES_MS]) is int and left_ms > 0:

@@ -14,8 +14,6 @@ class SteppedCoroutine:
     """An awaitable that continues a coroutine which has suspended once, and runs each further step in its context.
 
     Args:
-        coroutine: The coroutine, after its first step.
-        run: The method `run` of the coroutine's `contextvars.Context`.
         waits_for: The value that the first step has yielded, usually a future.
 
     Attributes:

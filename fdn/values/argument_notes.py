@@ -32,7 +32,6 @@ class Arguments:
     """A payload, with what its sender knows about it. The encoders take it in place of the payload.
 
     Attributes:
-        value: The payload.
         shape: Its `Form`, and then the names of all parameters that the sender declares.
         kind: The payload's annotation.
     """

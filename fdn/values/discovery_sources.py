@@ -46,12 +46,10 @@ class Source:
     """One parsed discovery source.
 
     Attributes:
-        text: The source as it was written.
         kind: One of `KINDS`, or "static" for the address of one node.
         host: The host of the URL; for "static", the whole address.
         port: The port of the URL, or the scheme's default; 0 without either.
         path: The path of the URL without its first slash; for a file, the whole path.
-        options: The query parameters of the URL.
     """
 
     text: str
@@ -123,7 +121,6 @@ class _SourceSyntax:
 
     Attributes:
         example: The expected form, for error messages.
-        is_valid: Returns whether a parsed source is valid as a whole.
         options: The allowed query parameters, each with the check of its value.
     """
 

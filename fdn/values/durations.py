@@ -82,8 +82,6 @@ def to_seconds(
     """Convert a duration argument to seconds. The caller checks the lower bound.
 
     Args:
-        name: The parameter's name, for the error message.
-        value: The argument.
         error: The exception to raise when `value` is not a duration.
         longest: The result for `math.inf`, and for anything from `NO_LIMIT_S` upwards. None keeps such values.
         required: Whether None is refused. Otherwise None is returned.

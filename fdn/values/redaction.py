@@ -47,7 +47,6 @@ def redacted(text: str, *, is_source: bool = False) -> str:
     """Replace each credential, and keep the text around it.
 
     Args:
-        text: A message, or a line of source.
         is_source: Whether the text is Python, where `token=token` names a variable unless a string holds it.
     """
     lowered = text.lower()

@@ -61,7 +61,6 @@ def text_lines(stream: IO[bytes], name: str, *, length_max: int = -1, strict: bo
 
     Args:
         stream: The file or pipe, which stays open.
-        name: The stream's name in an error.
         length_max: The number of characters after which a longer line is split.
         strict: Whether to refuse a line that is not UTF-8. Otherwise the caller runs `check_encoding` on each line.
 

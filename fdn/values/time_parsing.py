@@ -63,7 +63,6 @@ def read_moment(name: str, value: Any, now: float) -> float | str:
         name: The parameter or option, for the error message. `until` and `--until` end a period; any other name begins
             one.
         value: The argument. 0 sets no limit: a period begins at the oldest record, or ends now.
-        now: The wall time.
 
     Raises:
         BadRequest: `value` is not a moment, or is ambiguous.

@@ -25,7 +25,6 @@ class Backend:
         has_backlog: Whether the instance reports that it is full, perhaps with the calls of other nodes.
         calls: This node's calls in flight to the instance.
         streams: This node's open reply streams from the instance. Before its first item, a stream counts in `calls`.
-        latency: The estimate of the instance's latency.
         credit: The current weight of smooth weighted round robin; see `strategies.round_robin`.
         failures: Consecutive failed calls.
         ejections: Consecutive ejections; not 0 while the instance is ejected or on trial.
@@ -85,7 +84,6 @@ class Backend:
         return not (self.has_backlog or 0 < self.concurrency <= self.calls + self.streams)
 
     def set_weight(self, weight: float) -> None:
-        """Set the full weight."""
         self._weight = weight
 
 

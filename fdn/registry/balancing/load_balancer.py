@@ -33,10 +33,8 @@ class LoadBalancer:
     """The load balancing pools of one node. All methods run on the user's loop.
 
     Args:
-        me: This node's id.
         policies: The configured policies, by service; `*` is the default.
         directory: The directory, into which `balance` is installed as its source of pickers.
-        publish: Publishes the facts about ejections.
     """
 
     def __init__(

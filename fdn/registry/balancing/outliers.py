@@ -24,7 +24,6 @@ def ejected_s(backend: Backend, backends: Collection[Backend], policy: Policy) -
     Args:
         backend: The instance, with this failure already counted.
         backends: All instances of the service, including `backend`.
-        policy: The service's policy.
     """
     if backend.ejected_until or not policy.eject_after:
         return 0.0

@@ -63,12 +63,10 @@ class BackendPool:
     """The instances of one service, with their statistics and ejections.
 
     Args:
-        policy: The service's policy.
         now: The time of creation. Instances that are added at this time get no slow start.
         on_ejected: Called with each ejected instance and the seconds of its ejection; with 0 when it has recovered.
 
     Attributes:
-        backends: The instances, by id.
         changes: Grows with each change of the eligible instances.
         next_change_at: When the next ejection or slow start ends.
         trials: Instances whose ejection has ended, and that have had no successful call since.
@@ -189,9 +187,7 @@ class InstancePicker:
         pool: The pool of the target's service.
         backends: The instances that serve the target; at least one.
         policy: Supplies `balance` and `prefer`.
-        local_tags: This node's tags.
         clock: Returns the time, on the pool's clock.
-        rng: The source of randomness.
     """
 
     def __init__(
@@ -243,7 +239,6 @@ class InstancePicker:
         return backend is not None and not backend.has_free_slot and bool(self._free())
 
     def _free(self) -> list[Backend]:
-        """Return the eligible instances with a free slot."""
         return [backend for backend in self._usable if backend.has_free_slot]
 
     def next_but(self, avoid: Collection[str]) -> str:

@@ -77,7 +77,6 @@ class CircuitBreaker:
         return self._generation
 
     def until_trial_s(self, now: float) -> float:
-        """Return the seconds until the next trial."""
         return max(0.0, self._trial_at - now)
 
     def report(self, generation: int, failed: bool | None, now: float) -> None:

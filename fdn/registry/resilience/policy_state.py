@@ -46,14 +46,10 @@ class PolicyState:
     A call is bracketed by `enter` and `leave`, and each of its attempts by `admit` and `report`.
 
     Args:
-        service: The service's name.
-        now: The time of creation.
-        on_breaker: Called at each change of the breaker's state.
         known: The limits and breakers of all policies, by service and settings. This one's are added.
 
     Attributes:
         shared: This policy's entries of `known`.
-        rate: The rate limit.
         latencies: The latencies of the attempts that did not fail.
         n_calls, n_failed, n_retried, n_hedged, n_won: See `SafeguardStats`.
     """
@@ -90,7 +86,6 @@ class PolicyState:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no call is in flight."""
         return not self._in_flight
 
     def enter(self, members: int, now: float, priority: int = 0) -> None:
@@ -128,7 +123,6 @@ class PolicyState:
         return None
 
     def above_rate(self, members: int) -> Overloaded:
-        """Return the error for a request above the rate."""
         return Overloaded(
             f"more than {self.rate.share(members):g} calls to {self.service} in {self.policy.rate_window_s:g} s "
             "(rate_max)",
@@ -205,7 +199,6 @@ class PolicyState:
         return max(policy.hedge_after_s, self.latencies.percentile(policy.hedge_percentile) or 0.0)
 
     def stats(self) -> SafeguardStats:
-        """Return the policy's counters for this service."""
         return SafeguardStats(
             breaker=self._breaker.state.value,
             under_way=self._in_flight,

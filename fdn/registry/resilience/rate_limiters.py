@@ -40,7 +40,6 @@ class TokenBucket:
         return True
 
     def refund(self) -> None:
-        """Put one token back."""
         self._taken = max(0.0, self._taken - 1.0)
 
 
@@ -48,9 +47,6 @@ class SlidingWindow:
     """A sliding window counter: the current window's count, plus the overlapping share of the previous window's.
 
     It assumes that the previous window's calls were evenly spread, so two counters suffice (Cloudflare's method).
-
-    Args:
-        window_s: The length of a window.
     """
 
     def __init__(self, window_s: float) -> None:
@@ -70,7 +66,6 @@ class SlidingWindow:
         return True
 
     def refund(self) -> None:
-        """Remove one call from the current window."""
         self._count = max(0, self._count - 1)
 
 

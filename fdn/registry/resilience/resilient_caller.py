@@ -114,12 +114,7 @@ class _Call:
 
 
 class ResilientCaller:
-    """Makes calls under a `Policy`. All methods run on the user's loop.
-
-    Args:
-        timeout_s: The default timeout of a call.
-        publish: Publishes the facts about circuit breakers.
-    """
+    """Makes calls under a `Policy`. All methods run on the user's loop."""
 
     def __init__(
         self,

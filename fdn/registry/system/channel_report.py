@@ -46,10 +46,8 @@ def channel_report(
     (`explain`).
 
     Args:
-        control: Counters of the control plane.
         data: Counters of the data plane. None if its loop did not respond: its channels then have `answered` false, and
             no counters.
-        endpoints: This node's endpoints, by channel.
         members: The members by node id, for the names of peers.
     """
     rows = []

@@ -37,8 +37,6 @@ def diagnostics(
 
     Args:
         control: The control plane, on whose loop the handlers run.
-        loop: The user's loop.
-        endpoints: Returns the advertised endpoints, by channel.
         data_stats: Returns the data plane's counters; called on the user's loop.
         work_stats: Returns the counters of the components and parts above the planes; called on the user's loop.
         ping: Pings a member on `data` or `events`; called on the user's loop.

@@ -36,9 +36,6 @@ def introspection_handlers(
 
     Args:
         control: The control plane, on whose loop the handlers run.
-        settings: The node's settings.
-        version: The version of fdn.
-        endpoints: Returns the advertised endpoints.
         stop: Begins to stop the node; returns at once.
         times: Returns the machine's time and the cluster's.
     """

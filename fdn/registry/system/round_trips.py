@@ -53,8 +53,6 @@ class RoundTrips:
     """Measures round trips to other members. `handle_request` runs on the control plane's loop.
 
     Args:
-        control: The control plane.
-        loop: The user's loop.
         ping: Pings a member on `data` or `events`, on the user's loop.
     """
 

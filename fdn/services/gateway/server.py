@@ -51,7 +51,6 @@ class GatewayServer:
     """Serves the gateway's HTTP requests on the user's event loop.
 
     Attributes:
-        status_counts: The number of responses, by status.
         open: The task of each request in flight, with its route.
         is_serving: Whether the node has started, and the gateway's own stage of a drain has not ended.
     """

@@ -79,7 +79,6 @@ class LeasedRun:
     _timer: asyncio.TimerHandle | None = None
 
     def renew(self) -> None:
-        """Restart the lease's timer."""
         expired = WorkerGone(f"{self.worker.title} has not renewed its lease", is_crash=True)
         self.end_in(self.lease_s, expired)
 
@@ -305,7 +304,6 @@ class PollingWorkers:
         return secrets.token_hex(_SECRET_DIGITS // 2) + self._kernel.identity.node.encode().hex()
 
     def forget(self, worker: PollingWorker) -> None:
-        """Drop a worker that leaves."""
         self._workers = {key: it for key, it in self._workers.items() if it is not worker}
 
     def start(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":

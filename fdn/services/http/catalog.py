@@ -31,7 +31,6 @@ class CatalogEntry(msgspec.Struct, frozen=True):
     Attributes:
         instance: The registry's instance, with its load and revision cleared.
         host: The address or host name of the instance's endpoint.
-        port: The port of the instance's endpoint.
         tags: The capabilities, then the labels as `key=value`.
     """
 
@@ -42,7 +41,6 @@ class CatalogEntry(msgspec.Struct, frozen=True):
 
     @property
     def id(self) -> str:
-        """The entry's id, which is unique in the cluster."""
         return f"{self.instance.service}@{self.instance.id}"
 
     @property

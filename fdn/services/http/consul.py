@@ -27,11 +27,7 @@ _IDS: Final = uuid.UUID("6ba7b810-9dad-11d1-80b4-00c04fd430c8")
 
 
 class ConsulRefusal(Exception):
-    """A Consul request that fdn cannot serve.
-
-    Attributes:
-        status: The HTTP status of the response.
-    """
+    """A Consul request that fdn cannot serve."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(text)
@@ -52,15 +48,7 @@ class ConsulQuery:
 
 
 class ConsulApi:
-    """Serves the read-only requests of Consul's HTTP API.
-
-    Args:
-        catalog: The service catalog.
-        datacenter: The name of the cluster.
-        node: This node's name.
-        node_id: This node's id.
-        address: This node's host.
-    """
+    """Serves the read-only requests of Consul's HTTP API."""
 
     def __init__(self, catalog: Catalog, datacenter: str, node: str, node_id: str, address: str) -> None:
         self._catalog = catalog

@@ -27,7 +27,6 @@ class HttpListener:
     """An aiohttp server that passes each request to `handle`.
 
     Args:
-        handle: Returns the response to a request.
         setting: The name of the setting that holds the address, for error messages.
         connections_max: The limit on open connections. None takes the default.
         evicts_idle: Whether a new connection above the limit replaces the oldest idle one. `handle` must then send each
@@ -96,7 +95,6 @@ class HttpListener:
             handler.close()
 
     async def close(self) -> None:
-        """Close the listener and its connections. Idempotent."""
         await self._runner.cleanup()
 
 

@@ -43,12 +43,10 @@ class HttpDns(Part):
 
     @property
     def http(self) -> str:
-        """The address of the HTTP listener, or empty."""
         return "" if self._http is None else self._http.address
 
     @property
     def dns(self) -> str:
-        """The address of the DNS listener, or empty."""
         return "" if self._dns is None else self._dns.address
 
     async def start(self) -> None:

@@ -59,14 +59,10 @@ class HttpService(HttpListener):
     """The HTTP server of one node: the catalog, the probes, and the routes of other parts.
 
     Args:
-        registry: The registry of all instances.
         catalog: The instances that programs outside fdn can reach.
-        consul: Parses and serves Consul's requests.
-        loop: The event loop to run on.
         load: Returns the part that serves a route, by the part's name.
 
     Attributes:
-        requests: The number of requests so far.
         refused: The number of requests that were invalid, or exceeded a limit.
         waiting: The number of blocking queries that are waiting for a change.
     """

@@ -33,8 +33,6 @@ class DnsService(asyncio.DatagramProtocol):
 
     Args:
         catalog: The service catalog, which is refreshed before each query.
-        zone: The zone that builds the responses.
-        loop: The event loop to run on.
 
     Attributes:
         address: Where it listens, as HOST:PORT.

@@ -64,12 +64,7 @@ class UnresolvedHosts(Exception):
 
 
 class DnsZone:
-    """The DNS zone `fdn.`, answered from the catalog.
-
-    Args:
-        catalog: The service catalog.
-        rng: Shuffles the records.
-    """
+    """The DNS zone `fdn.`, answered from the catalog."""
 
     def __init__(self, catalog: Catalog, rng: random.Random) -> None:
         self._catalog = catalog
@@ -82,8 +77,6 @@ class DnsZone:
         """Return the response to a query, in wire format. A large UDP response is truncated, and has the TC flag.
 
         Args:
-            question: The query in wire format.
-            udp: Whether the query came by UDP.
             resolved: IP addresses by host name, or None before any lookup.
 
         Raises:
