@@ -12,8 +12,7 @@ from fdn.client.codec import Kind, ReceivedEnvelope, encode
 from fdn.client.serving import ClientJob, ServedName
 from fdn.errors import NotFound
 from fdn.registry.check import Check
-from fdn.registry.check_status import ServiceCheckStatus
-from fdn.registry.health_checker import HealthChecker
+from fdn.registry.health_checker import HealthChecker, ServiceCheckStatus
 from fdn.runner.on_thread import on_thread
 from fdn.runner.thread_pool import WorkerThreads
 from fdn.scopes.background import settle

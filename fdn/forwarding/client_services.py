@@ -33,7 +33,7 @@ from fdn.messages.holdups import Holdup
 from fdn.messages.offers import ClientOffer
 from fdn.messages.payloads import encode
 from fdn.parts import DURABLE_PREFIX, TASK_PREFIX
-from fdn.registry.load import QuantisedLoad
+from fdn.registry.own_instances import QuantisedLoad
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import TaskSet, cancel, cancel_all

@@ -8,22 +8,87 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
+import msgspec
+
 from fdn.errors import Error, NotFound
 from fdn.registry.check import Check
-from fdn.registry.check_status import ServiceCheckStatus
-from fdn.registry.debounce import CheckState
-from fdn.registry.instance import Health
+from fdn.registry.instance import HEALTH_RANK, Health
 from fdn.registry.probes import Result, brief, connect_tcp, probe_http, run_script
 from fdn.scopes.background import cancel, done_within, start_task
 from fdn.scopes.process_exits import ends_task
 from fdn.values.exception_reports import summary_of
 from fdn.values.imported_modules import imported
 
-__all__ = ("HealthChecker",)
+__all__ = ("CheckState", "HealthChecker", "ServiceCheckStatus")
 
 _log = logging.getLogger(__name__)
 _RECHECK_FACTOR: Final = 0.2  # share of the interval until the next run, while results contradict the health
 _JITTER: Final = 0.1  # share of the interval, so that the checks do not all run at the same moment
+
+
+class ServiceCheckStatus(msgspec.Struct, frozen=True):
+    """The combined health and readiness of one service.
+
+    Attributes:
+        health: The worst health among the checks that are not readiness checks.
+        is_ready: Whether every check has a result, and all readiness checks pass.
+        check: The name of the check that decides the status; empty if all pass.
+        said: That check's latest note, whose wording may vary between runs.
+        is_known: Whether every check has a result.
+    """
+
+    health: Health = Health.PASSING
+    is_ready: bool = True
+    check: str = ""
+    said: str = ""
+    is_known: bool = True
+
+    @property
+    def note(self) -> str:
+        """Return the human-readable reason for the health."""
+        return f"{self.check}: {self.said}" if self.check else ""
+
+
+class CheckState:
+    """The debounced health of one check.
+
+    Args:
+        fall: Consecutive worse results that lower the health.
+        rise: Consecutive better results that raise the health.
+
+    Attributes:
+        health: None until there is a result. The first result counts at once.
+        in_doubt: Whether recent results contradict the health, so that the check should run again soon.
+    """
+
+    __slots__ = ("_fall", "_rise", "_streak", "health")
+
+    def __init__(self, fall: int, rise: int) -> None:
+        self._fall = fall
+        self._rise = rise
+        self._streak = 0  # consecutive results worse than `health`; negative for better ones
+        self.health: Health | None = None
+
+    @property
+    def in_doubt(self) -> bool:
+        return self._streak != 0
+
+    def update(self, result: Health) -> bool:
+        """Record a result, and return whether the health has changed."""
+        if self.health is None:
+            self.health = result
+            return True
+        change = HEALTH_RANK[result] - HEALTH_RANK[self.health]
+        if change > 0:
+            self._streak = max(self._streak, 0) + 1
+        elif change < 0:
+            self._streak = min(self._streak, 0) - 1
+        else:
+            self._streak = 0
+        if self._streak in (self._fall, -self._rise):
+            self.health, self._streak = result, 0
+            return True
+        return False
 
 
 class _RunningCheck:

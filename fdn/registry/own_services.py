@@ -16,9 +16,8 @@ import msgspec
 from fdn.errors import BadRequest, Conflict, NotFound, Overloaded
 from fdn.messages.offers import Offer, Offers
 from fdn.registry.check import Check
-from fdn.registry.check_status import ServiceCheckStatus
 from fdn.registry.description import ServiceDescription
-from fdn.registry.health_checker import HealthChecker
+from fdn.registry.health_checker import HealthChecker, ServiceCheckStatus
 from fdn.registry.own_instances import OwnInstances
 from fdn.scopes.background import cancel
 from fdn.settings import RegistrySettings

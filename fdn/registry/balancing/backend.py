@@ -1,13 +1,42 @@
 """A caller's state for each instance of a service: weight, open calls, latency and failures."""
 
+import math
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from fdn.registry.balancing.ewma import PeakEwma
-
-__all__ = ("Backend", "Backends")
+__all__ = ("Backend", "Backends", "PeakEwma")
 
 _SLOW_START_SHARE_MIN: Final = 0.1  # share of its weight with which an instance begins a slow start
+_DECAY_S: Final = 10.0  # the time in which a latency loses all but 1/e of its weight
+
+
+class PeakEwma:
+    """An estimate of an instance's latency that rises at once and falls slowly.
+
+    The weights of this moving average decay with time, not with the number of samples, so it means the same for a busy
+    instance and an idle one. A sample above the average replaces it at once (the peak). A lower sample is weighted by
+    the time since the previous one. Without samples the estimate decays towards zero, so a slow instance is eventually
+    tried again. It follows Finagle's `PeakEwma` (its `Metric`), whose time constant is 10 s as well.
+    """
+
+    __slots__ = ("_observed_at", "_value_s")
+
+    def __init__(self) -> None:
+        self._value_s = 0.0
+        self._observed_at = 0.0
+
+    def observe(self, seconds: float, now: float) -> None:
+        """Record the latency of one call."""
+        if seconds >= self._value_s:
+            self._value_s = seconds
+        else:
+            kept = math.exp((self._observed_at - now) / _DECAY_S)
+            self._value_s = self._value_s * kept + seconds * (1.0 - kept)
+        self._observed_at = now
+
+    def at(self, now: float) -> float:
+        """Return the expected latency in seconds; 0 if there is no sample."""
+        return self._value_s and self._value_s * math.exp((self._observed_at - now) / _DECAY_S)
 
 
 class Backend:

@@ -3,8 +3,7 @@
 The module does no I/O. Its driver, `fdn.registry.balancing.load_balancer`, supplies the time and the outcomes of calls.
 Two fields of a `Backend` give its state:
 
-- In: `ejections` is 0. After each failure, `fdn.registry.balancing.outliers.ejected_s` decides whether it goes out, and
-  for how long.
+- In: `ejections` is 0. After each failure, `ejected_s` decides whether it goes out, and for how long.
 - Out (ejected): `ejected_until` is set. When that time has passed, the instance goes on trial.
 - On trial: `ejections` is not 0, but `ejected_until` is. The instance gets one call at a time. A success brings it in,
   and a failure may eject it again.
@@ -24,9 +23,7 @@ from typing import Any, Final
 
 from fdn.errors import DeadlineExceeded, RemoteError, Unreachable, WorkerDied
 from fdn.registry.balancing.backend import Backend, Backends
-from fdn.registry.balancing.consistent_hashing import backend_of_key
-from fdn.registry.balancing.outliers import ejected_s
-from fdn.registry.balancing.strategies import STRATEGIES, by_free_capacity, round_robin
+from fdn.registry.balancing.strategies import STRATEGIES, backend_of_key, by_free_capacity, round_robin
 from fdn.runtime.data.send_options import Key
 from fdn.settings.policy import Policy
 
@@ -36,6 +33,7 @@ __all__ = ("SHOWN_MAX", "BackendPool", "BackendTraits", "InstancePicker", "Insta
 # instances would have to do its work as well.
 _FAILURES: Final = (DeadlineExceeded, RemoteError, Unreachable, WorkerDied)
 SHOWN_MAX: Final = 64  # most instances of one service in the statistics
+_EJECT_FACTOR_MAX: Final = 10  # largest multiple of `eject_s`, for an instance that keeps failing
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,3 +308,27 @@ class ObservingPicker(InstancePicker):
     @staticmethod
     def _on_stream_end(backend: Backend, stream_end: "asyncio.Future[None]") -> None:
         backend.streams -= 1
+
+
+def ejected_s(backend: Backend, backends: Collection[Backend], policy: Policy) -> float:
+    """Return the seconds for which to eject an instance that has just failed; 0 to keep it.
+
+    These are passive health checks on real calls, like the consecutive errors of Envoy's outlier detection. An instance
+    is not an outlier if all the others fail too. The whole service is then failing, which its circuit breaker handles,
+    and ejections would only overload the remaining instances. For the same reason, the share of ejected instances is
+    bounded.
+
+    Args:
+        backend: The instance, with this failure already counted.
+        backends: All instances of the service, including `backend`.
+    """
+    if backend.ejected_until or not policy.eject_after:
+        return 0.0
+    if backend.failures < (1 if backend.ejections else policy.eject_after):  # on trial, one failure is enough
+        return 0.0
+    out = sum(1 for one in backends if one.ejected_until)
+    if out + 1 > policy.eject_share_max * len(backends):
+        return 0.0
+    if not any(one.failures == 0 for one in backends if not one.ejected_until):
+        return 0.0
+    return policy.eject_s * min(backend.ejections + 1, _EJECT_FACTOR_MAX)

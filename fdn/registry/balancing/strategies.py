@@ -11,19 +11,22 @@ kept in the backends.
 | least-loaded | join the shortest queue, as one caller sees it; HAProxy's `leastconn` |
 | p2c | Mitzenmacher, The Power of Two Choices in Randomized Load Balancing, 2001 |
 | peak-ewma | two random choices, compared by expected waiting time, as in Finagle |
-| hash | see `fdn.registry.balancing.consistent_hashing`; a call without a key uses round robin |
+| hash | see `backend_of_key`; a call without a key uses round robin |
 """
 
+import math
 import operator
 import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, TypeAlias
 
 from fdn.registry.balancing.backend import Backend, Backends
+from fdn.runtime.data.send_options import Key, rank_by
 
 __all__ = (
     "STRATEGIES",
     "Strategy",
+    "backend_of_key",
     "by_free_capacity",
     "least_loaded",
     "peak_ewma",
@@ -38,6 +41,7 @@ _credit_of = operator.attrgetter("credit")
 _SCANNED_MAX: Final = 32  # among more instances, two are compared before all are
 _LOAD_RATIO_MAX: Final = 2  # an instance with more than this multiple of the least load is skipped
 _OWED_TURNS_MAX: Final = 8  # the skipped turns that an instance makes up for
+LOAD_MAX: Final = 1.25  # the paper's c: the bound as a multiple of an instance's weighted share
 
 
 def round_robin(backends: Backends, now: float, rng: random.Random) -> Backend:
@@ -122,6 +126,27 @@ STRATEGIES: Final[Mapping[str, Strategy]] = {
     "peak-ewma": peak_ewma,
     "hash": round_robin,
 }
+
+
+def backend_of_key(key: Key, backends: Backends, now: float) -> Backend:
+    """Pick by consistent hashing with bounded loads: the key's highest-ranked instance that is below its bound.
+
+    Mirrokni, Thorup and Zadimoghaddam, Consistent Hashing with Bounded Loads, 2018: no instance gets more than c times
+    the mean load. The excess goes to the next instance in the key's own order. The paper walks along a ring. Here the
+    order is that of rendezvous hashing, as for every other message with a key (`fdn.runtime.data.send_options`). A key
+    thus has the same first instance with and without the bound, and no table has to be rebuilt after a change.
+
+    Open streams do not count towards the bound, because they would drive keys from their instance.
+    """
+    rank = rank_by(key)
+    first = max(backends, key=lambda backend: rank(backend.node))
+    calls = sum(backend.calls for backend in backends) + 1
+    each = LOAD_MAX * calls / sum(backend.weight(now) for backend in backends)
+    if first.calls < math.ceil(each * first.weight(now)):
+        return first
+    order = sorted(backends, key=lambda backend: rank(backend.node), reverse=True)
+    # One always exists, because the bounds add up to more than the calls in flight.
+    return next((backend for backend in order if backend.calls < math.ceil(each * backend.weight(now))), first)
 
 
 def _by_credit(backends: Sequence[Backend], now: float) -> Backend:

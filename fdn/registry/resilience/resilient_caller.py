@@ -18,13 +18,22 @@ import msgspec
 from fdn.calls.caller import Caller
 from fdn.calls.retry import Retry, was_not_begun
 from fdn.calls.stream_calls import OpenCall
-from fdn.errors import DeadlineExceeded, Error, Overloaded, may_have_run, retry_needs_s
+from fdn.errors import (
+    DeadlineExceeded,
+    Error,
+    Overloaded,
+    RemoteError,
+    Unreachable,
+    WorkerDied,
+    is_outage,
+    may_have_run,
+    retry_needs_s,
+)
 from fdn.messages.observers import observe_instant
 from fdn.messages.route_directory import CHOSEN, Route
 from fdn.registry.balancing.load_balancer import LoadBalancer
 from fdn.registry.balancing.pool import InstancePicker, InstanceStats
 from fdn.registry.resilience.circuit_breaker import BreakerState
-from fdn.registry.resilience.error_classification import is_failure, may_retry
 from fdn.registry.resilience.policy_state import PolicyState, SafeguardStats
 from fdn.registry.routing_table import RegistryDirectory
 from fdn.runtime.data.send_options import SendOptions
@@ -35,7 +44,7 @@ from fdn.scopes.context import scope_var
 from fdn.settings.policy import Policy
 from fdn.values.unfit_arguments import is_unfit
 
-__all__ = ("ResilientCaller", "ServiceStats", "ServicesStats")
+__all__ = ("ResilientCaller", "ServiceStats", "ServicesStats", "is_failure", "may_retry")
 
 # No retries inside `Caller.call`: this module makes them itself.
 _ONCE: Final = Retry(0)
@@ -46,6 +55,8 @@ _PACE_S_MAX: Final = 1.0  # the longest pause between two looks of a waiting cas
 
 # Makes one attempt, given its target, its timeout and its options.
 type Attempt[T] = Callable[[str, float, SendOptions | None], Awaitable[T]]
+# An error reply such as `NotFound` or `BadRequest` is not listed: it shows that the service works.
+_FAILURES: Final = (DeadlineExceeded, Overloaded, RemoteError, Unreachable, WorkerDied)
 
 
 @dataclass(frozen=True, slots=True)
@@ -540,6 +551,25 @@ class ResilientCaller:
     def _on_breaker(self, service: str, state: BreakerState, failed: int, tries: int) -> None:
         if state is not BreakerState.TRIAL:
             self._publish(BreakerChanged(self._now(), service, state.value, failed, tries))
+
+
+def is_failure(error: BaseException) -> bool:
+    """Return whether an error counts as a failure of the service, rather than of the caller."""
+    return isinstance(error, _FAILURES)
+
+
+def may_retry(error: Error, node: str, idempotent: bool) -> bool:
+    """Return whether a retry could help, and cannot do harm.
+
+    A `RemoteError` is the handler's own error, and would recur.
+
+    Args:
+        node: The node of the failed attempt; empty for any node.
+        idempotent: Whether the call may run twice.
+    """
+    if "breaker" in error.facts and not error.node:
+        return False  # the local breaker is open, and a retry would defeat it
+    return was_not_begun(error, node) or (idempotent and is_outage(error))
 
 
 def _outcome_of(error: BaseException) -> bool | None:

@@ -9,8 +9,7 @@ import pytest
 from fdn.errors import NotFound, Unreachable
 from fdn.registry import health_checker
 from fdn.registry.check import Check
-from fdn.registry.check_status import ServiceCheckStatus
-from fdn.registry.health_checker import HealthChecker
+from fdn.registry.health_checker import HealthChecker, ServiceCheckStatus
 from fdn.registry.instance import Health
 from fdn.testing import virtual
 

@@ -1,6 +1,6 @@
 import random
 
-from fdn.registry.load import QuantisedLoad
+from fdn.registry.own_instances import QuantisedLoad
 
 
 def told(measured: list[float]) -> list[int]:

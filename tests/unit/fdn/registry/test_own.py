@@ -2,8 +2,8 @@ import pytest
 
 from fdn.errors import NotFound
 from fdn.messages.offers import Offer
-from fdn.registry.check_status import ServiceCheckStatus
 from fdn.registry.description import ServiceDescription
+from fdn.registry.health_checker import ServiceCheckStatus
 from fdn.registry.instance import Health
 from fdn.registry.own_instances import OwnInstances
 

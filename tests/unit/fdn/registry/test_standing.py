@@ -1,4 +1,4 @@
-from fdn.registry.check_status import ServiceCheckStatus
+from fdn.registry.health_checker import ServiceCheckStatus
 from fdn.registry.instance import Health
 
 

@@ -1,6 +1,6 @@
 import pytest
 
-from fdn.registry.debounce import CheckState
+from fdn.registry.health_checker import CheckState
 from fdn.registry.instance import Health
 
 RESULTS = {"p": Health.PASSING, "w": Health.WARNING, "c": Health.CRITICAL}

@@ -1,10 +1,10 @@
 import pytest
 
-from fdn.registry.balancing.ewma import PeakEwma
+from fdn.registry.balancing.backend import PeakEwma
 
 
 def test_a_worse_sample_counts_at_once_and_a_better_one_by_elapsed_time() -> None:
-    latency = PeakEwma(decay_s=10.0)
+    latency = PeakEwma()
     latency.observe(0.010, now=0.0)
     latency.observe(0.500, now=0.1)
     assert latency.at(0.1) == 0.5
@@ -16,7 +16,7 @@ def test_a_worse_sample_counts_at_once_and_a_better_one_by_elapsed_time() -> Non
 
 
 def test_the_average_decays_without_samples() -> None:
-    latency = PeakEwma(decay_s=10.0)
+    latency = PeakEwma()
     assert latency.at(5.0) == 0.0
     latency.observe(1.0, now=5.0)
     assert latency.at(15.0) == pytest.approx(0.368, rel=0.01)

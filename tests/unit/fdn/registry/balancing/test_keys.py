@@ -1,7 +1,7 @@
 import collections
 
 from fdn.registry.balancing.backend import Backend, Backends
-from fdn.registry.balancing.consistent_hashing import LOAD_MAX, backend_of_key
+from fdn.registry.balancing.strategies import LOAD_MAX, backend_of_key
 from fdn.runtime.data.send_options import node_of_key
 
 

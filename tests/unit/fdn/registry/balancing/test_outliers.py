@@ -1,7 +1,7 @@
 import pytest
 
 from fdn.registry.balancing.backend import Backend
-from fdn.registry.balancing.outliers import ejected_s
+from fdn.registry.balancing.pool import ejected_s
 from fdn.settings.policy import Policy
 
 POLICY = Policy(eject_after=3, eject_s=5.0, eject_share_max=0.5)

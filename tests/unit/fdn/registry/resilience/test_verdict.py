@@ -11,7 +11,7 @@ from fdn.errors import (
     from_wire,
     to_wire,
 )
-from fdn.registry.resilience.error_classification import is_failure, may_retry
+from fdn.registry.resilience.resilient_caller import is_failure, may_retry
 
 
 def remote(error: Error) -> Error:

@@ -1,7 +1,7 @@
 import dataclasses
 from typing import Any
 
-from fdn.registry.system.channel_report import channel_report
+from fdn.registry.system.diagnostics import channel_report
 from fdn.runtime.membership.view import Member
 from fdn.runtime.stats import FlowStats
 from fdn.transports.stats import ListenerStats
