@@ -21,12 +21,12 @@ import logging
 import re
 import types
 from collections.abc import Callable, Collection, Coroutine
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.errors import ConfigError, raised_by_handler
 from fdn.handlers.callees import callees_var
 from fdn.handlers.injection import Construction
-from fdn.handlers.service_counts import ServiceCounts
 from fdn.handlers.targets import IDEMPOTENT_ATTRIBUTE, handlers_of, is_idempotent, short_name, unlimited_error
 from fdn.handlers.worker_tasks import WorkerTasks
 from fdn.messages.binding import Signature, signature_of
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from fdn.runner.function_executor import FunctionExecutor
 from fdn.values.type_notes import always_note
 
-__all__ = ("Method", "Relay", "Service", "idempotent", "valid_name")
+__all__ = ("Method", "Relay", "Service", "ServiceCounts", "idempotent", "valid_name")
 
 Relay = Callable[[Any], Coroutine[Any, Any, Any]]  # forwards a job to a client or another cluster
 _log = logging.getLogger(__name__)
@@ -88,6 +88,21 @@ def valid_name(name: str) -> str:
             f"service name {name!r} is taken: fdn.* is the system's own", hint="choose another first part"
         )
     return name
+
+
+@dataclass(slots=True)
+class ServiceCounts:
+    """Counters of one service since this node began to serve it."""
+
+    calls: int = 0
+    casts: int = 0
+    failed: int = 0  # failed casts, and calls whose handler raised something that is not an `fdn.Error`
+    expired: int = 0  # dropped or cancelled at their deadline
+    cancelled: int = 0  # calls cancelled by the caller or by the loss of its node
+    overloaded: int = 0  # refused or dropped at a full mailbox
+    queued: int = 0  # waiting in the mailbox
+    running: int = 0  # calls accepted and not replied to yet
+    superseded: int = 0  # waiting casts that a newer cast with `latest=` has replaced
 
 
 class Method:

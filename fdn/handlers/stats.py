@@ -6,8 +6,7 @@ The module loads at the first snapshot, because each dataclass would slow a node
 from collections.abc import Iterable, Mapping
 from dataclasses import astuple, dataclass, field, replace
 
-from fdn.handlers.service_counts import ServiceCounts
-from fdn.handlers.services import Service
+from fdn.handlers.services import Service, ServiceCounts
 from fdn.handlers.worker_tasks import WorkerTasks
 
 __all__ = ("DispatchStats", "counts_by_name")

@@ -6,7 +6,9 @@ msgspec encodes most types itself. This module adds arrays, codecs, paths, pydan
 import array
 import contextlib
 import datetime
+import os
 import pathlib
+import struct
 import sys
 from collections.abc import Callable
 from typing import Any, Final
@@ -25,6 +27,7 @@ __all__ = (
     "array_ext",
     "encode_fields",
     "encode_inline",
+    "encoded_parts",
     "field_to_encodable",
     "is_lazy_text",
     "plain_packed",
@@ -42,6 +45,10 @@ _BASES: Final[dict[type, Callable[[Any], Any]]] = {
 }
 # A caller removes a packer from this list while it packs, because another thread or a finalizer may encode meanwhile.
 _idle_packers: Final[list[tuple[Any, list[Any]]]] = []
+_MARK: Final = os.urandom(16)  # it never leaves this process, so no value holds it
+_pack_head: Final = struct.Struct(">BI").pack
+_EXT_32: Final = 0xC9
+_BIN_32: Final = 0xC6
 
 
 def to_encodable(value: Any) -> Any:
@@ -126,6 +133,26 @@ def array_ext(value: Any, attach: Callable[[memoryview], int] | None = None) -> 
     dtype, shape, order, octets = describe(value)
     data = canonical_bytes(octets, value.dtype) if attach is None else attach(octets)
     return msgspec.msgpack.Ext(EXT_ARRAY, encode_inline((dtype, shape, order, data)))
+
+
+def encoded_parts(value: Any) -> list[Any]:
+    """Return buffers whose concatenation equals `encode_inline(value)`, which copies a large array three times.
+
+    Each large array is first encoded as a random mark. The result is then cut at the marks, and joined with the arrays.
+    """
+    arrays: list[tuple[Any, ...]] = []
+
+    def mark(part: Any) -> Any:
+        if not is_array(part) or part.nbytes < ATTACHED_BYTES_MIN:
+            return to_encodable(part)
+        dtype, shape, order, octets = describe(part)
+        fields = encode_inline((dtype, shape, order, None))[:-1] + _pack_head(_BIN_32, len(octets))
+        head = _pack_head(_EXT_32, len(fields) + len(octets)) + bytes((EXT_ARRAY,))
+        arrays.append((head, fields, canonical_bytes(octets, part.dtype)))
+        return msgspec.Raw(_MARK)
+
+    first, *rest = msgspec.msgpack.encode(value, enc_hook=mark).split(_MARK)
+    return [first, *(it for array, after in zip(arrays, rest, strict=True) for it in (*array, after))]
 
 
 def are_equal(one: Any, other: Any) -> bool:

@@ -14,7 +14,7 @@ import msgspec
 from fdn.errors import BadRequest
 from fdn.messages.attachments import TooLarge, encode_hook, pack, unpack
 from fdn.messages.decodability import HINT, undecodable_class
-from fdn.messages.encoding import encode_inline, plain_packed
+from fdn.messages.encoding import encode_inline, encoded_parts, plain_packed
 from fdn.messages.expectations import ANYTHING, Unfit, expectation_of
 from fdn.messages.typed_decoder import PLAIN, decoder_of
 from fdn.messages.value_notes import describer_of, note_of
@@ -150,8 +150,6 @@ def packed_value(value: object, may_note: Callable[[], bool], kind: Any = Any, i
 
 
 def _spliced(value: object, note: Note) -> bytes:
-    from fdn.messages.spliced_arrays import encoded_parts  # imported late: many programs send no array
-
     parts = encoded_parts(value)
     return b"".join(parts if note is None else (note_head(note, sum(map(len, parts))), *parts))
 

@@ -4,8 +4,9 @@ Only such services are of use to a proxy, Prometheus or `dig`. For Consul's bloc
 index, which grows when the result changes. Hidden fields, such as load, change no index.
 """
 
-from collections.abc import Mapping
-from typing import Protocol
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -13,7 +14,8 @@ from fdn.registry.instance import Health, Instance
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInvalid
 
-__all__ = ("Catalog", "CatalogEntry", "RegistryReader", "entry_of")
+__all__ = ("Catalog", "CatalogEntry", "RegistryReader", "entry_of", "target_groups")
+_NOT_IN_LABELS: Final = re.compile(r"[^a-zA-Z0-9_]")
 
 
 class RegistryReader(Protocol):
@@ -158,3 +160,27 @@ class Catalog:
         if not spellings:
             del self._spellings[folded], self._indexes[folded]
             self._removal_index = self._index
+
+
+def target_groups(entries: Iterable[CatalogEntry]) -> list[dict[str, Any]]:
+    """Return one target group per instance, because each instance has its own labels."""
+    return [{"targets": [_target(entry)], "labels": _labels(entry)} for entry in entries]
+
+
+def _target(entry: CatalogEntry) -> str:
+    return f"[{entry.host}]:{entry.port}" if ":" in entry.host else f"{entry.host}:{entry.port}"
+
+
+def _labels(entry: CatalogEntry) -> dict[str, str]:
+    instance = entry.instance
+    labels = {
+        "__meta_fdn_service": instance.service,
+        "__meta_fdn_node": instance.node_name,
+        "__meta_fdn_health": entry.health.value,
+        "__meta_fdn_version": instance.version,
+        # Between commas, so that a relabelling rule can look for ",gpu,".
+        "__meta_fdn_capabilities": f",{','.join(sorted(instance.capabilities))},",
+    }
+    return labels | {
+        f"__meta_fdn_label_{_NOT_IN_LABELS.sub('_', key)}": value for key, value in sorted(instance.labels.items())
+    }

@@ -103,7 +103,7 @@ class HttpDns(Part):
         ):
             raise Denied("the catalog is closed beyond loopback", hint="set open_catalog = true to make it public")
         if route == "/readyz":
-            from fdn.services.http.readyz import readyz
+            from fdn.services.http.service import readyz
 
             return await readyz(self.kernel, self._lags_behind_member)
         return await self._http.handle_http(route, request)

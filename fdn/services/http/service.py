@@ -3,9 +3,9 @@
 | GET | response |
 |---|---|
 | `/v1/...` | Consul's API (`fdn.services.http.consul`). `index` and `wait` make it a blocking query. |
-| `/sd` | Prometheus targets (`fdn.services.http.prometheus`), filtered by `?service=NAME` and `?match=EXPRESSION` |
+| `/sd` | Prometheus targets (`http_sd_configs`), filtered by `?service=NAME` and `?match=EXPRESSION` |
 | `/livez` | 200 if the node's event loop runs |
-| `/readyz` | 200 if the node also takes new work (`fdn.services.http.readyz`) |
+| `/readyz` | 200 if the node also takes new work (see `readyz`) |
 
 The server runs on the user's event loop, so that a node whose loop is blocked fails its probes. Other parts declare
 further routes in `fdn.parts`.
@@ -26,17 +26,18 @@ from fdn.errors import BadRequest, Error
 from fdn.parts import PARTS
 from fdn.registry.service import Registry
 from fdn.scopes.background import cancel
-from fdn.services.http.catalog import Catalog, entry_of
+from fdn.services.http.catalog import Catalog, entry_of, target_groups
 from fdn.services.http.consul import ConsulApi, ConsulQuery, ConsulRefusal
 from fdn.services.http.error_status import status_of
 from fdn.services.http.listener import HttpListener, is_this_machine
-from fdn.services.http.prometheus import target_groups
 from fdn.services.http.routes import HttpRoutes
 
 if TYPE_CHECKING:
     from multidict import MultiMapping
 
-__all__ = ("HttpService",)
+    from fdn.assembly.kernel import Kernel
+
+__all__ = ("HttpService", "readyz")
 
 _log = logging.getLogger(__name__)
 _WAIT_S: Final = 300.0
@@ -53,6 +54,8 @@ _CACHED_RESPONSES_MAX: Final = 32  # cached response bodies, for clients that se
 _SECONDS: Final = {"ns": 1e-9, "us": 1e-6, "\u00b5s": 1e-6, "\u03bcs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600}
 _DURATION_PART: Final = re.compile(rf"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)({'|'.join(_SECONDS)})")
 _DURATION: Final = re.compile(rf"[-+ ]?(?:{_DURATION_PART.pattern})+")  # a + in a query string arrives as a space
+# The longest time for which a start fails the probe. The generated startup probe kills a pod after 180 s.
+_STARTING_S_MAX: Final = 150.0
 
 
 class HttpService(HttpListener):
@@ -193,6 +196,28 @@ class HttpService(HttpListener):
         self._catalog.refresh()
         self._changed.set()
         self._changed = asyncio.Event()
+
+
+async def readyz(kernel: "Kernel", lags_behind_member: Callable[[], bool]) -> web.Response:
+    """Return the probe's response. `lags_behind_member` tells whether a member is ahead with this node's apps.
+
+    It fails with 503 while one of these conditions holds:
+
+    - The node takes no new work, as during its drain.
+    - One of the node's own problems is marked `unready`.
+    - The node's apps are starting, and a member has shown that they can start in the present cluster. Without that
+      evidence, a lifespan may wait for nodes that discovery lists, or an orchestrator starts, only once this node is
+      ready.
+    """
+    problems = (*await kernel.problems("data"), *await kernel.problems("control"))
+    reasons = [each.sentence for each in problems if each.unready]
+    # A startup probe counts from the start of the process.
+    age_s = kernel.node._import_s + kernel.loop.time() - kernel.started_at
+    if age_s <= _STARTING_S_MAX and lags_behind_member():
+        reasons.insert(0, "the apps are starting")
+    if reasons:
+        return web.Response(status=503, text="".join(f"not ready: {reason}\n" for reason in reasons))
+    return web.Response(text="ok\n") if kernel.is_ready() else web.Response(status=503, text="not ready\n")
 
 
 def _json(body: bytes, headers: Mapping[str, str] | None = None) -> web.Response:

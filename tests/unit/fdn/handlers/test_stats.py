@@ -1,7 +1,7 @@
 import asyncio
 
 import fdn
-from fdn.handlers.service_counts import ServiceCounts
+from fdn.handlers.services import ServiceCounts
 from fdn.testing import Cluster, virtual
 
 app = fdn.App()

@@ -1,5 +1,4 @@
-from fdn.services.http.catalog import entry_of
-from fdn.services.http.prometheus import target_groups
+from fdn.services.http.catalog import entry_of, target_groups
 from tests.unit.fdn.services.around import instance
 
 
