@@ -520,7 +520,7 @@ class StreamCaller:
         send_exempt: Callable[[Envelope], object],
     ) -> OpenCall:
         if self._closed:
-            raise self._stopped()
+            raise Unreachable("this node has stopped", hint="create a new Node")
         if not self.has_capacity():
             raise Overloaded(
                 f"{self.count} streams of this node are open (calls.in_flight_max)",
@@ -638,10 +638,6 @@ class StreamCaller:
         if envelope.meta and isinstance(instance := envelope.meta.get(MetaKey.INSTANCE), str):
             call.instance = instance or call.node
         return call
-
-    @staticmethod
-    def _stopped() -> Unreachable:
-        return Unreachable("this node has stopped", hint="create a new Node")
 
 
 def _grant_reply(send_exempt: Callable[[Envelope], object], call_id: int, window: Window) -> None:

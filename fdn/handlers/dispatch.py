@@ -20,7 +20,7 @@ Invariants:
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from msgspec import Raw
 from msgspec.structs import force_setattr
@@ -51,9 +51,6 @@ from fdn.transports.parcel import Parcel
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import bodies_of, run_length, split_run
 from fdn.values.unfit_arguments import NO_INSTANCE, REFUSED_BY, is_own_refusal, mark_unfit, refusers_of, returned_meta
-
-if TYPE_CHECKING:
-    pass
 
 __all__ = ("PING", "ClientForwarder", "Dispatcher", "no_longer_served")
 

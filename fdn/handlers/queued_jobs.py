@@ -43,10 +43,11 @@ from fdn.handlers.worker_tasks import WorkerTasks
 from fdn.messages.conflation import series_of
 from fdn.messages.drop_log import EXPIRED
 from fdn.messages.message_metrics import Recorder
-from fdn.messages.observers import Observer, end, observed_items, report_fault
+from fdn.messages.observers import Observer, begin, end, observed_items
 from fdn.runner.call_admission import WAITED_SHARE, admission_refusal
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.send_options import key_of, reply_ms_of
+from fdn.scopes.background import wait_woken, wake
 from fdn.scopes.context import end_deadline, get_scope, set_scope
 from fdn.scopes.submissions import Submissions, set_submissions
 from fdn.settings import CallSettings
@@ -149,9 +150,7 @@ class QueuedJobs:
         """Return when no job is queued or running. New work is still accepted, so use a timeout."""
         self._runner.retrier.drain()
         while self._unfinished:
-            drained = self._loop.create_future()
-            self._drain_waiters.append(drained)
-            await drained
+            await wait_woken(self._drain_waiters)
 
     @property
     def unfinished(self) -> int:
@@ -338,11 +337,8 @@ class QueuedJobs:
             job.submissions = submissions
         if (observer := self.observer) is None:
             return await self._runner.run(job, job.scope)
-        token, failure = None, None
-        try:
-            token = observer.begin(job.activity, job.envelope.to, job.envelope)
-        except Exception:
-            report_fault(observer)
+        token = begin(observer, job.activity, job.envelope.to, job.envelope)
+        failure = None
         try:
             return await self._runner.run(job, job.scope)
         except BaseException as error:
@@ -552,10 +548,7 @@ class QueuedJobs:
         """Count one job as finished, and wake `drain` if it was the last."""
         self._unfinished -= 1
         if not self._unfinished and self._drain_waiters:
-            waiters, self._drain_waiters = self._drain_waiters, []
-            for waiter in waiters:
-                if not waiter.done():
-                    waiter.set_result(None)
+            wake(self._drain_waiters)
 
     def _cancel(self, job: CallJob) -> None:
         if job.cancelled:

@@ -17,7 +17,7 @@ from fdn.messages.conflation import Series
 from fdn.messages.holdups import Holdup
 from fdn.messages.name_hints import NameHints
 from fdn.messages.offers import OWN_HANDLER, Offer, Offers
-from fdn.scopes.background import start_task
+from fdn.scopes.background import TaskSet, start_task
 from fdn.scopes.context import get_callees
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class ServiceTable(QueuedJobs):
         self._workers: dict[str, WorkerTasks] = {}
         self.workers_of = self._workers.get
         # the removals of services that another service has replaced
-        self._replaced_closings: set[asyncio.Task[None]] = set()
+        self._replaced_closings = TaskSet()
         self._intercepts = intercepts
         self.wraps_handlers = intercepts or is_observed
         self._accepting = True
@@ -137,9 +137,7 @@ class ServiceTable(QueuedJobs):
 
     def _replace(self, name: str) -> None:
         # `remove` frees the name at once; only the closing runs in the task.
-        ending = start_task(self.remove(name), self._loop, name=f"fdn-yield-{name}")
-        self._replaced_closings.add(ending)
-        ending.add_done_callback(self._replaced_closings.discard)
+        self._replaced_closings.keep(start_task(self.remove(name), self._loop, name=f"fdn-yield-{name}"))
 
     def remove(self, name: str) -> Coroutine[Any, Any, None]:
         """Stop serving a service at once, and return the coroutine that closes it.

@@ -94,20 +94,6 @@ class CheckState:
 class _RunningCheck:
     """The task and the latest state of one check of one service."""
 
-    __slots__ = (
-        "check",
-        "checked_at",
-        "endpoint",
-        "has_run",
-        "note",
-        "result",
-        "run_count",
-        "service",
-        "task",
-        "verdict",
-        "woken",
-    )
-
     def __init__(self, service: str, check: Check, endpoint: str) -> None:
         self.service = service
         self.check = check
@@ -278,16 +264,10 @@ class HealthChecker:
                 one.note,
                 extra={"service": one.service, "check": one.check.name, "health": one.result},
             )
-            self._notify(one.service)
-
-    def _notify(self, service: str) -> None:
-        self._changed(service, _combined_status(self._running[service]))
+            self._changed(one.service, _combined_status(self._running[one.service]))
 
     async def _probe(self, one: _RunningCheck) -> Result:
-        check = one.check
-        if check.scheme != "script":
-            return await self._probe_with_timeout(one)
-        async with self._scripts:
+        async with self._scripts if one.check.scheme == "script" else contextlib.nullcontext():
             return await self._probe_with_timeout(one)
 
     async def _probe_with_timeout(self, one: _RunningCheck) -> Result:

@@ -80,18 +80,15 @@ class InstanceIndex:
                 held[service] = now
         if not held:
             del self._by_node[node]
-        return self._apply(changes)
-
-    def services_of(self, node: str) -> Collection[str]:
-        return self._by_node.get(node, {}).keys()
-
-    def _apply(self, changes: list[Change]) -> list[Change]:
         for change in changes:
             self._apply_one(change)
         if changes:
             self.revision += 1
             self._all = None
         return changes
+
+    def services_of(self, node: str) -> Collection[str]:
+        return self._by_node.get(node, {}).keys()
 
     def services(self) -> Mapping[str, tuple[Instance, ...]]:
         """Return an immutable snapshot of all instances by service, sorted by service and node id."""

@@ -1,6 +1,7 @@
 """A cache of match results, updated with each change, so that a repeated query costs one look-up. Pure."""
 
 import bisect
+import operator
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
 __all__ = ("QueryCache",)
 
 _KEPT_MAX: Final = 128  # most cached queries; each costs one test per change
+_rank: Final = operator.itemgetter(0)
 
 
 class QueryCache:
@@ -81,7 +83,3 @@ class _Query:
         if change.after is not None and match.select([change.after]):
             bisect.insort(self._ranked, (match.rank(change.after), change.after), key=_rank)
             self._found = None
-
-
-def _rank(ranked: tuple[Any, Instance]) -> Any:
-    return ranked[0]

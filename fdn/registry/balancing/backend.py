@@ -61,13 +61,13 @@ class Backend:
     """
 
     __slots__ = (
-        "_weight",
         "calls",
         "concurrency",
         "credit",
         "ejected_until",
         "ejections",
         "failures",
+        "full_weight",
         "has_backlog",
         "latency",
         "node",
@@ -81,7 +81,7 @@ class Backend:
         self.node = node
         self.since = since
         self.slow_start_s = slow_start_s
-        self._weight = weight
+        self.full_weight = weight
         self.tags: Mapping[str, str] = {}
         self.concurrency = 0
         self.has_backlog = False
@@ -96,12 +96,12 @@ class Backend:
     def weight(self, now: float) -> float:
         """Return the effective weight, which is reduced during a slow start. It also ends a slow start that is over."""
         if not self.slow_start_s:
-            return self._weight
+            return self.full_weight
         share = (now - self.since) / self.slow_start_s
         if share >= 1.0:
             self.slow_start_s = 0.0
-            return self._weight
-        return self._weight * max(share, _SLOW_START_SHARE_MIN)
+            return self.full_weight
+        return self.full_weight * max(share, _SLOW_START_SHARE_MIN)
 
     def load(self, now: float) -> float:
         """Return the calls in flight and the open streams, per weight."""
@@ -111,9 +111,6 @@ class Backend:
     def has_free_slot(self) -> bool:
         """Whether a further call would begin at once, as far as this node knows."""
         return not (self.has_backlog or 0 < self.concurrency <= self.calls + self.streams)
-
-    def set_weight(self, weight: float) -> None:
-        self._weight = weight
 
 
 class Backends(list[Backend]):

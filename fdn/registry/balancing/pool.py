@@ -89,7 +89,7 @@ class BackendPool:
             backend = Backend(node, traits.weight, now, self.policy.slow_start_s if newcomer else 0.0)
             self.backends[node] = backend
             self._changed()
-        backend.set_weight(traits.weight)
+        backend.full_weight = traits.weight
         backend.tags = traits.tags
         backend.concurrency = traits.concurrency
         backend.has_backlog = traits.has_backlog

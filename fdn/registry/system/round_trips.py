@@ -87,20 +87,23 @@ class RoundTrips:
     async def _series(self, member: Member, channel: Channel, request: _RttRequest) -> dict[str, Any]:
         samples: list[float] = []
         timeout_s = request.timeout_ms / 1000
+        ping = self._control.ping if channel in _CONTROL else self._ping
 
-        async def on_control_loop() -> None:
-            await _sample(self._control.ping, member.node, channel, timeout_s, request.count, samples)
-
-        async def on_user_loop() -> None:
-            await _sample(self._ping, member.node, channel, timeout_s, request.count, samples)
+        async def sample() -> None:
+            time = asyncio.get_running_loop().time
+            await ping(member.node, channel, timeout_s)  # a warm-up that opens the link if needed, and is not counted
+            for _ in range(request.count):
+                started = time()
+                await ping(member.node, channel, timeout_s)
+                samples.append(round((time() - started) * 1e6, 1))
 
         error = ""
         try:
             if channel in _CONTROL:
-                await on_control_loop()
+                await sample()
             else:
                 # Each ping has its own timeout on the user's loop, unless user code blocks that loop.
-                await run_on(self._loop, on_user_loop, timeout_s * (request.count + 1))
+                await run_on(self._loop, sample, timeout_s * (request.count + 1))
         except Error as problem:
             error = problem.message
         except TimeoutError:
@@ -112,22 +115,6 @@ class RoundTrips:
             "samples_us": sorted(samples),
             "error": error,
         }
-
-
-async def _sample(
-    ping: Callable[[str, Channel, float], Awaitable[None]],
-    node: str,
-    channel: Channel,
-    timeout_s: float,
-    count: int,
-    samples: list[float],
-) -> None:
-    time = asyncio.get_running_loop().time
-    await ping(node, channel, timeout_s)  # a warm-up that opens the link if needed, and is not counted
-    for _ in range(count):
-        started = time()
-        await ping(node, channel, timeout_s)
-        samples.append(round((time() - started) * 1e6, 1))
 
 
 def _read(payload: Any) -> _RttRequest:

@@ -224,22 +224,9 @@ class ConsulApi:
     def _flat(self, entry: CatalogEntry) -> dict[str, Any]:
         """Return an entry in the flat format of `/v1/catalog/service`."""
         node, service = self._node_of(entry), self._service(entry)
-        return {
-            "ID": node["ID"],
-            "Node": node["Node"],
-            "Address": node["Address"],
-            "Datacenter": node["Datacenter"],
-            "TaggedAddresses": node["TaggedAddresses"],
-            "NodeMeta": {},
-            "ServiceID": service["ID"],
-            "ServiceName": service["Service"],
-            "ServiceAddress": service["Address"],
-            "ServicePort": service["Port"],
-            "ServiceTags": service["Tags"],
-            "ServiceMeta": service["Meta"],
-            "ServiceWeights": service["Weights"],
-            "ServiceEnableTagOverride": False,
-        }
+        node["NodeMeta"] = node.pop("Meta")
+        service["Name"] = service.pop("Service")
+        return node | {f"Service{key}": it for key, it in service.items()}
 
 
 def _constant_query(result: Any) -> ConsulQuery:
