@@ -10,8 +10,6 @@ from contextlib import AbstractAsyncContextManager
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-import msgspec
-
 from fdn.assembly.declaration_checks import check_service, check_subscription, check_timer
 from fdn.declarations import (
     AppContents,
@@ -145,12 +143,11 @@ class App(AppContents, AppDecorators):
 
         def declare(target: T) -> T:
             valid_retries(retries)
-            capability_names = tuple(capabilities)
             service = DeclaredService(
                 name,
                 target,
                 version,
-                capability_names,
+                tuple(capabilities),
                 concurrency,
                 mailbox_max,
                 threads,
@@ -158,10 +155,8 @@ class App(AppContents, AppDecorators):
                 parsed_checks,
                 retries,
                 pool,
+                limit_s,
             )
-            service = msgspec.structs.replace(service, timeout_s=limit_s)
-            # `AppContents._check_unused` raises if a node already runs with this app. Its second argument is for the
-            # hint.
             self._check_unused(f"the service {name!r}", f"serve it with node.serve({name!r}, ...)")
             check_service(service)
             # Drop the older definition that a notebook cell replaces; any other service of this name is a duplicate.
@@ -171,7 +166,6 @@ class App(AppContents, AppDecorators):
                     f"the app {self.name!r} declares the service {name!r} twice", hint="give each service its own name"
                 )
             self.services[:] = [*others, service]
-            # This notes the name on a function, so that `node.map` and executors can send the name.
             mark_service(target, name)
             return target
 

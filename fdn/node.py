@@ -536,7 +536,7 @@ class Node(
         for service in self._take_new(
             lambda app: [it for it in app.services if classes or not isinstance(it.target, type)]
         ):
-            self._add_service(**msgspec.structs.asdict(service))
+            self._add_service(service)
         subscriptions = self._take_new(lambda app: [it for it in app.subscriptions if not it.durability])
         for subscription in subscriptions:
             added = self._events.add(**self._subscription_options(subscription), decoder=PLAIN)
@@ -544,7 +544,7 @@ class Node(
         for name, part in self._parts.declared.items():
             if (classes or not part.declares_classes) and (declarations := self._take_new(part.declared)):
                 for service in await (await self._parts.load(name)).declare(declarations):
-                    self._add_service(**msgspec.structs.asdict(service), is_users=False)
+                    self._add_service(service, is_users=False)
 
     def _take_new(self, select: Callable[[AppContents], Iterable[Any]]) -> list[Any]:
         """Return the selected declarations of all apps, without those that an earlier call has returned."""

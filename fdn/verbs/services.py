@@ -1,13 +1,14 @@
 """The methods with which a node begins and ends a service: `serve` and `withdraw`."""
 
 from collections.abc import Awaitable, Callable, Collection, Generator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
+from fdn.declarations import DeclaredService
 from fdn.errors import Overloaded
 from fdn.handlers.injection import inject
 from fdn.handlers.pool_options import mark_service, service_pool_limits, service_timeout_s
 from fdn.handlers.services import Service
-from fdn.registry.check import Check, CheckSpec, checks_of
+from fdn.registry.check import CheckSpec, checks_of
 from fdn.registry.description import ServiceDescription
 from fdn.runner.ownership import OwnedReceiver, current_owner
 from fdn.scopes.background import TaskSet, start_task
@@ -16,9 +17,6 @@ from fdn.values.durations import Duration
 from fdn.verbs.config import NodeConfigMethods
 from fdn.verbs.notebook_handlers import note_service
 from fdn.verbs.worker_pools import NodeWorkerPoolMethods
-
-if TYPE_CHECKING:
-    from fdn.workers.pool_limits import PoolLimits
 
 __all__ = ("NodeService", "NodeServiceMethods")
 
@@ -101,24 +99,21 @@ class NodeServiceMethods(NodeWorkerPoolMethods, NodeConfigMethods):
             Overloaded: The node's offers exceed the size that members accept.
         """
         self._check_running()
-        description, parsed_checks = ServiceDescription(name, labels or {}, weight, endpoint), checks_of(name, checks)
-        capability_names = tuple(capabilities)
-        pool = service_pool_limits(name, processes, threads, timeout, memory, recycle_after, handler_timeout)
-        limit_s = service_timeout_s(name, handler_timeout)
-        self._add_service(
-            name,
-            target,
-            version,
-            capability_names,
-            concurrency,
-            mailbox_max,
-            threads,
-            description,
-            parsed_checks,
-            retries,
-            pool,
-            limit_s,
+        declared = DeclaredService(
+            name=name,
+            target=target,
+            version=version,
+            description=ServiceDescription(name, labels or {}, weight, endpoint),
+            checks=checks_of(name, checks),
+            capabilities=tuple(capabilities),
+            concurrency=concurrency,
+            mailbox_max=mailbox_max,
+            threads=threads,
+            retries=retries,
+            pool=service_pool_limits(name, processes, threads, timeout, memory, recycle_after, handler_timeout),
+            timeout_s=service_timeout_s(name, handler_timeout),
         )
+        self._add_service(declared)
         mark_service(target, name)
         try:
             self._announcer.service_changed(name)
@@ -172,28 +167,15 @@ class NodeServiceMethods(NodeWorkerPoolMethods, NodeConfigMethods):
         # The cancellation of `drain` has already cancelled the handlers.
         return OwnedReceiver(is_open, drain, abort=lambda: self._caller.sleep(0))
 
-    def _add_service(
-        self,
-        name: str,
-        target: Any,
-        version: str,
-        capabilities: Collection[str],
-        concurrency: int | None,
-        mailbox_max: int | None,
-        threads: int,
-        description: ServiceDescription,
-        checks: Sequence[Check],
-        retries: int | None,
-        pool: "PoolLimits | None" = None,
-        timeout_s: float | None = None,
-        is_users: bool = True,
-    ) -> None:
+    def _add_service(self, declared: DeclaredService, *, is_users: bool = True) -> None:
         """Add a service to the dispatcher and to the local registry.
 
         `is_users` is false for a part's service, which wraps the user's code itself and does not need the node's
         runner.
         """
         calls = self.settings.calls
+        name, target = declared.name, declared.target
+        pool, concurrency = declared.pool, declared.concurrency
         if pool is not None:
             pooled = self._pools.pooled(name, target, pool)
             target, concurrency = pooled.make_stub(), pool.size if concurrency is None else concurrency
@@ -202,22 +184,22 @@ class NodeServiceMethods(NodeWorkerPoolMethods, NodeConfigMethods):
             Service(
                 name,
                 bound,
-                version=version,
-                capabilities=capabilities,
+                version=declared.version,
+                capabilities=declared.capabilities,
                 concurrency=calls.concurrency if concurrency is None else concurrency,
-                mailbox_max=calls.mailbox_max if mailbox_max is None else mailbox_max,
-                threads=threads,
-                retries=retries,
+                mailbox_max=calls.mailbox_max if declared.mailbox_max is None else declared.mailbox_max,
+                threads=declared.threads,
+                retries=declared.retries,
                 is_tunable=concurrency is None,
                 runner=self._runner if is_users and pool is None else None,
                 has_node=bound is not target,
                 sheds=True,
                 learns_run_times=is_users,
                 may_note=self._kernel.identity.may_note,
-                timeout_s=timeout_s if pool is None else None,
+                timeout_s=declared.timeout_s if pool is None else None,
             )
         )
-        self._own_services.begin(description, checks)
+        self._own_services.begin(declared.description, declared.checks)
         self._events.predecessor.on_handler()
         if pool is not None:
             self._pools.offer(pooled)
