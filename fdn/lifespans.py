@@ -88,7 +88,7 @@ class Lifespans:
             else:
                 _log.exception("a lifespan ended by itself")
                 self.failure = (
-                    error if isinstance(error, Error) else Error(f"a lifespan ended by itself: {_describe(error)}")
+                    error if isinstance(error, Error) else Error(f"a lifespan ended by itself: {summary_of(error)}")
                 )
                 self.failure.__cause__ = error
                 self._on_failure()
@@ -111,9 +111,5 @@ async def _enter(stack: contextlib.AsyncExitStack, app: AppContents, lifespan: A
     except Exception as error:
         _log.error("the lifespan of app %s failed", app.name, exc_info=exc_info(error), extra={"app": app.name})
         raise Error(
-            f'the lifespan of app "{app.name}" failed: {_describe(error)}', hint="the log shows its traceback"
+            f'the lifespan of app "{app.name}" failed: {summary_of(error)}', hint="the log shows its traceback"
         ) from error
-
-
-def _describe(error: Exception) -> str:
-    return summary_of(error)

@@ -7,7 +7,7 @@ and when another member requests `fdn.node.flushed`.
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from fdn.calls.caller import Caller
@@ -82,7 +82,7 @@ class SendBarrier:
                 poll_s = min(2 * poll_s, _POLL_S_MAX)
         receivers = {Channel.DATA: services, Channel.EVENTS: patterns}
         links = (it for it in self._links.to(node) if receivers[it.channel] is None or receivers[it.channel])
-        await _all_of(map(self._confirm, links))
+        await asyncio.gather(*map(self._confirm, links))
 
     async def confirm_links(self, timeout_s: float | None = None) -> list[Link]:
         """Wait until the reachable members have read all that is on the links. Return the links that are late."""
@@ -131,7 +131,8 @@ class SendBarrier:
                 await self._caller.sleep(_POLL_S)
             for _ in range(_REFUSALS_MAX):
                 resent = returned.resent
-                await _all_of(map(self._confirm, (it for it in self._reachable_links() if it.channel is Channel.DATA)))
+                links = [it for it in self._reachable_links() if it.channel is Channel.DATA]
+                await asyncio.gather(*map(self._confirm, links))
                 await returned.drain()
                 if returned.resent == resent:
                     return
@@ -149,7 +150,7 @@ class SendBarrier:
             await self._confirm(link)
             del late[link]
 
-        await _all_of(map(confirm, list(late)))
+        await asyncio.gather(*map(confirm, list(late)))
 
     async def _confirm(self, link: Link) -> None:
         """Ping behind the messages that a link holds now. A lost link delivers nothing late, so it counts as read."""
@@ -173,7 +174,3 @@ class SendBarrier:
             if pinging.done() and not pinging.cancelled():
                 with contextlib.suppress(Error):
                     pinging.result()
-
-
-async def _all_of(waits: Iterable[Awaitable[None]]) -> None:
-    await asyncio.gather(*waits)

@@ -10,7 +10,6 @@ A *switched* call is one that this node forwards without a task; see `fdn.calls.
 """
 
 import asyncio
-import contextlib
 import functools
 import logging
 import math
@@ -37,7 +36,7 @@ from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.data.outlets import Outlet
 from fdn.runtime.data.send_options import SendOptions
 from fdn.runtime.links.sessions import Session
-from fdn.scopes.background import TimeSlice, start_task
+from fdn.scopes.background import TimeSlice, done_within, start_task
 from fdn.scopes.context import DEADLINE_S_MAX, current_meta, scope_var
 from fdn.settings import Settings
 from fdn.transports.buffer_ownership import owned_parcel
@@ -194,9 +193,7 @@ class OpenCall:
         late = self._report_timeout(timeout_s)
         try:
             self.cancel_as_late()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(REASON_WAIT_S):
-                    await self.received.wait()
+            await done_within(REASON_WAIT_S, self.received.wait())
             return slot_error(self.received.failure) or late
         finally:
             self.close()

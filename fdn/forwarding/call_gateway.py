@@ -61,7 +61,7 @@ from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.outlets import send_to_client
 from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, key_of, options_from_wire
 from fdn.runtime.links.sessions import Session
-from fdn.scopes.background import start_task
+from fdn.scopes.background import cancel_all, start_task
 from fdn.scopes.context import Scope, forwarded_scope, inherited_meta, one_way_scope, scope_var
 from fdn.settings import Settings
 from fdn.transports.parcel import Body
@@ -351,10 +351,7 @@ class Gateway:
 
     async def close(self) -> None:
         """Cancel all calls in flight, and wait for their tasks."""
-        tasks = self._tasks()
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(*self._tasks())
 
     def _on_ping(self, origin: Session, ping: Envelope, ticket: Ticket) -> None:
         """Reply to a client's ping when its earlier messages have come as far as the ping's payload demands."""

@@ -49,7 +49,7 @@ from fdn.messages.subject_matching import valid_event_id
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, options_from_wire
 from fdn.runtime.links.sessions import Session
-from fdn.scopes.background import start_task
+from fdn.scopes.background import TaskSet, start_task
 from fdn.scopes.context import forwarded_scope, one_way_scope, scope_var
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
@@ -100,7 +100,7 @@ class EventGateway:
         # sessions whose intake has started a task to store one event; a run would overtake that event
         self._storing_singly: set[Session] = set()
         # The tasks that store events in durable streams, singly or in runs.
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
         # events that are being stored singly, each in its own task
         self._storing = 0
         self._runs = ClientRuns(events, queues, self._default_timeout_s, loop, self._start, self._refuse)
@@ -381,10 +381,7 @@ class EventGateway:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _start(self, coroutine: Any) -> "asyncio.Task[None]":
-        task: asyncio.Task[None] = start_task(coroutine, self._loop, name="fdn-event-gateway")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
+        return self._tasks.keep(start_task(coroutine, self._loop, name="fdn-event-gateway"))
 
     def _fail(self, session: Session, number: int, error: Error) -> None:
         session.reply(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error, node=self._node))))

@@ -24,7 +24,7 @@ from fdn.messages.payloads import encode
 from fdn.runtime.data.data_plane import DataPlane, Origin, Ticket
 from fdn.runtime.links.sessions import Session
 from fdn.runtime.membership.view import NodeState
-from fdn.scopes.background import TaskSet, cancel_all
+from fdn.scopes.background import TaskSet, cancel_all, done_within
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind
 
@@ -86,9 +86,7 @@ class OvertakenMessages:
 
         session.filter = announce
         try:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_IN_FLIGHT_S_MAX):
-                    await reply
+            await done_within(_IN_FLIGHT_S_MAX, reply)
         finally:
             session.filter = other_filter
 
