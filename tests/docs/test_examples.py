@@ -97,6 +97,7 @@ def plotted_sensors(url: str) -> set[str]:
         return {first, next(subject for subject in subjects if subject != first)}
 
 
+@pytest.mark.long
 def test_the_laboratory_records_every_reading_and_passes_the_lock_on(tmp_path):
     skip_without_c()
     with Example("laboratory", tmp_path) as laboratory:
@@ -124,6 +125,7 @@ def test_the_laboratory_records_every_reading_and_passes_the_lock_on(tmp_path):
         laboratory.expect(r"holds (\d+) of \1 readings")
 
 
+@pytest.mark.long
 def test_the_camera_pipeline_survives_its_stages(tmp_path):
     both_locators = r"frames \{'locator-1': \d+, 'locator-2': \d+\}, [1-9]\d* so far without a copy"
     with Example("camera", tmp_path) as camera, httpx.Client(timeout=WAIT_S, trust_env=False) as session:
@@ -142,6 +144,7 @@ def test_the_camera_pipeline_survives_its_stages(tmp_path):
         camera.expect(both_locators)
 
 
+@pytest.mark.long
 def test_the_training_survives_a_worker_and_its_notebook(tmp_path):
     with Example("training", tmp_path) as training:
         first_loss = float(training.expect(r"step +10  workers 3  loss +(\S+)")[1])
@@ -154,6 +157,7 @@ def test_the_training_survives_a_worker_and_its_notebook(tmp_path):
         training.expect("step +50 ")
 
 
+@pytest.mark.long
 def test_the_fleet_answers_every_request_through_each_kill(tmp_path):
     skip_without_c()
     with Example("fleet", tmp_path) as fleet:

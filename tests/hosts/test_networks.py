@@ -90,6 +90,7 @@ def start_pair(sites):
     sites.do("n2", "find")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("preset", ["wan", pytest.param("lan", marks=pytest.mark.long)])
 def test_two_far_regions_take_writes_after_the_loss_of_the_third(sites, report, preset):
     for one, other, round_trip_ms in (("n1", "n2", 80), ("n1", "n3", 200), ("n2", "n3", 300)):
@@ -109,6 +110,7 @@ def test_two_far_regions_take_writes_after_the_loss_of_the_third(sites, report, 
         sites.do(name, "write")
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize(
     ("step", "size"),
     [
@@ -130,6 +132,7 @@ def test_small_calls_pass_a_large_one_on_a_thin_link(sites, report, step, size):
 _FURTHER_STEPS = ("upload_burst", "download_burst", "upload_casts", "upload_stream")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "step", ["upload", "download", *(pytest.param(it, marks=pytest.mark.long) for it in _FURTHER_STEPS)]
 )
@@ -176,6 +179,7 @@ def test_a_far_member_makes_its_first_call(sites, report):
     report(f"450 ms: a member's first call took {sites.do('n2', 'call') / 0.45:.1f} round trips")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("node", ["n1", "n3"])
 def test_a_far_client_makes_its_first_call_whichever_key_the_node_has(sites, report, node):
     sites.network.wire(node, "n2", 450)
@@ -185,6 +189,7 @@ def test_a_far_client_makes_its_first_call_whichever_key_the_node_has(sites, rep
     report(f"450 ms: a client's first call took {sites.do('n2', 'call') / 0.45:.1f} round trips")
 
 
+@pytest.mark.long
 def test_nodes_behind_nat_or_closed_ports_name_their_addresses(sites):
     sites.network.drop_matching("n2", "tcp flags & (syn | ack) == syn")
     sites.network.drop_matching("n3", "tcp dport 7403")
@@ -200,6 +205,7 @@ def test_nodes_behind_nat_or_closed_ports_name_their_addresses(sites):
     until(lambda: "port_unreachable:n3" not in sites.do("n1", "problems"))
 
 
+@pytest.mark.long
 def test_doctor_names_a_path_that_drops_large_packets(sites):
     sites.node("n1")
     sites.do("n1", "serve")

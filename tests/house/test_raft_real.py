@@ -9,6 +9,7 @@ from tools.sim import Operation, Outcome, from_json_lines, raft_real
 from tools.sim.command import play
 
 
+@pytest.mark.long
 @pytest.mark.timeout(240)  # a busy machine starts processes slowly
 def test_real_nodes_are_killed_and_the_history_is_linearizable(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     file = tmp_path / "history.jsonl"

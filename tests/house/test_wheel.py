@@ -128,6 +128,7 @@ def test_wheel_carries_its_licence(wheel: Path):
         assert any(name.endswith("LICENSE") for name in archive.namelist())
 
 
+@pytest.mark.long
 def test_public_names_work_when_installed(installed: Environment):
     code = "import fdn; print([getattr(fdn, name).__name__ for name in fdn.__all__] == list(fdn.__all__), fdn.__file__)"
     done = installed.run("python", "-W", "error", "-c", code)

@@ -146,6 +146,7 @@ class Pods:
         return subprocess.run(command, env=env, check=True, capture_output=True, text=True).stdout
 
 
+@pytest.mark.long
 def test_pods_make_a_cluster_and_find_each_other_at_new_addresses(tmp_path: Path, network: tuple[str, str]) -> None:
     for arguments in (("init",), *(("issue", f"shop-{pod}") for pod in range(PODS))):
         command = [sys.executable, "-m", "fdn.cli", "keys", *arguments]

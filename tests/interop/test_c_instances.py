@@ -69,6 +69,7 @@ def test_a_flush_fails_once_after_a_cast_to_nobody(prepared, town, tmp_path):
         sender.end()
 
 
+@pytest.mark.long
 def test_open_calls_and_streams_outlive_two_stops(start):
     environment = PATIENT | {"FDN_DRAIN_TIMEOUT_S": "600"}  # a call that stays would hold the stop up
     is_released = threading.Event()
@@ -266,6 +267,7 @@ def test_a_silent_address_is_dialled_with_one_key_only(start):
             silent.accept()
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("addresses", [1, 2])
 def test_at_least_once_events_follow_a_client_whose_node_is_killed(start, addresses):
     with ProcessCluster(environment=PATIENT) as nodes:
@@ -282,6 +284,7 @@ def test_at_least_once_events_follow_a_client_whose_node_is_killed(start, addres
             assert [peer.next(heard, "event") for _ in range(1, 300)] == [*range(1, 300)]
 
 
+@pytest.mark.long
 def test_clients_leave_a_wedged_node(start):
     with ProcessCluster() as nodes:
         [staying] = nodes.start(1, app=APP)

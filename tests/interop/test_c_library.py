@@ -98,6 +98,7 @@ def test_the_flat_copy_equals_the_library() -> None:
         assert (HERE / "c" / source.name).read_text() == source.read_text(), "run `make -C tests/interop/c copy`"
 
 
+@pytest.mark.long
 def test_a_plain_copy_builds_and_bounds_its_queue(home: Path, tmp_path: Path) -> None:
     shell(f"cp -r '{HERE}/c' copy && rm copy/{{peer,handlers,say}}.c", tmp_path, home)
     shell(f"cc $CFLAGS -DFDN_QUEUE_BYTES_MAX=1 -Icopy copy/*.c '{HERE}/programs/program.c' -lzmq", tmp_path, home)
@@ -139,6 +140,7 @@ int main(int count, char **arguments)
 """
 
 
+@pytest.mark.long
 def test_a_body_above_the_nodes_limit_is_refused_and_costs_no_connection(home: Path, tmp_path: Path) -> None:
     (tmp_path / "large.c").write_text(OVERSIZED)
     shell(f"cp -r '{HERE}/c' copy && rm copy/{{peer,handlers,say}}.c", tmp_path, home)
@@ -213,6 +215,7 @@ int main(int count, char **arguments)
 """
 
 
+@pytest.mark.long
 def test_a_call_passes_the_casts_for_a_hung_receiver(home: Path, tmp_path: Path) -> None:
     (tmp_path / "flood.c").write_text(PAST_A_HUNG_RECEIVER)
     shell(f"cp -r '{HERE}/c' copy && rm copy/{{peer,handlers,say}}.c", tmp_path, home)

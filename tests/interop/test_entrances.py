@@ -82,6 +82,7 @@ async def test_the_bins_of_a_system_request_lose_their_notes_for_an_unconfirmed_
         assert await node.tasks.run("show", "one").result() == expected(False)
 
 
+@pytest.mark.long
 @virtual
 async def test_a_long_request_stream_to_an_unconfirmed_node_keeps_its_credit():
     async with Cluster(1, app=app) as cluster:

@@ -220,6 +220,7 @@ def reads_notes(request, monkeypatch):
     return request.param
 
 
+@pytest.mark.long(keep_one_in=7)
 @pytest.mark.parametrize("name", EXITS)
 @virtual
 async def test_an_exit_gives_the_form_that_its_client_reads(name, reads_notes, frames):

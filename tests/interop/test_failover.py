@@ -221,6 +221,7 @@ def outcomes(prepared: Callable[[str], Sequence[str | Path]], request: pytest.Fi
     return found
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("stage", STAGES)
 @pytest.mark.parametrize("name", LANGUAGES)
 def test_a_client(name: str, stage: Stage, outcomes: Outcomes) -> None:

@@ -58,6 +58,7 @@ def play(scenario, commands, cluster, seen):
         stage.programs.close()
 
 
+@pytest.mark.long
 def test_each_language_behaves_as_the_page_says(commands):
     seen, plays = {}, []
     with ProcessCluster(environment=PATIENT) as cluster:

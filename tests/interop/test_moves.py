@@ -97,6 +97,7 @@ def outcomes(prepared: Callable[[str], Sequence[str | Path]], request: pytest.Fi
     return {traffic.peer.language: run for traffic, run in running}
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("name", LANGUAGES)
 def test_a_client_loses_nothing_when_its_node_stops(name: str, outcomes: Outcomes) -> None:
     if why_not(name):
@@ -104,6 +105,7 @@ def test_a_client_loses_nothing_when_its_node_stops(name: str, outcomes: Outcome
     outcomes[name].result()
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("language", ["java", "perl", "ruby", "php", "erlang", "lua"])
 def test_a_backlog_neither_hides_a_drain_nor_ends_with_the_bye(start: Callable[[], Peer]) -> None:
     peer = start()

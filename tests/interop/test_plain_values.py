@@ -34,6 +34,7 @@ def is_plain(value, size=SMALL):
     return {**value, "at": value["at"].to_datetime()} == plain(size)
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("language", LANGUAGES)
 def test_a_client_in_another_language_gets_plain_values(start, nodes, script):
     peer = start(nodes[0])
@@ -74,6 +75,7 @@ def test_a_durable_worker_gets_plain_values(start, nodes, script):
     assert is_plain(peer.news("noted")["noted"]["payload"])
 
 
+@pytest.mark.long
 def test_the_python_client_of_the_last_release_gets_plain_values(nodes, script):
     if subprocess.run(["git", "cat-file", "-e", RELEASE], cwd=ROOT, capture_output=True, check=False).returncode:
         pytest.skip(f"this clone lacks the commit {RELEASE}")

@@ -156,6 +156,7 @@ def goes_on(*counted) -> None:
 # -- the program stops
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("role", "size", "count"), [("cast", 100, 20_000), ("publish", 6_000_000, 1)])
 def test_a_close_outlasts_its_timeout_on_a_slow_link(run, cluster, role, size, count):
     [node] = cluster.start(1)
@@ -169,6 +170,7 @@ def test_a_close_outlasts_its_timeout_on_a_slow_link(run, cluster, role, size, c
         eventually("every message arrives", lambda: heard == [*range(count)], PATIENCE_S)
 
 
+@pytest.mark.long(keep_one_in=5)
 @pytest.mark.parametrize("role", ["subscribe", "group", "serve"])
 @pytest.mark.parametrize("how", ["drain", "close"])
 def test_a_backlog_is_handled_by_a_drain_and_counted_by_a_close(run, cluster, role, how):
@@ -189,6 +191,7 @@ def test_a_backlog_is_handled_by_a_drain_and_counted_by_a_close(run, cluster, ro
         assert len(handled) + dropped(receiver.errors + node.log, role) == count, receiver.errors
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("role", ["group", "serve"])
 def test_casts_and_at_least_once_events_wait_for_a_slow_program(run, cluster, role):
     count = 6000  # more than the queue of a TypeScript subscription holds
@@ -205,6 +208,7 @@ def test_casts_and_at_least_once_events_wait_for_a_slow_program(run, cluster, ro
     receiver.stop()
 
 
+@pytest.mark.long
 def test_a_close_counts_the_messages_that_a_frozen_node_has_not_taken(run):
     with ProcessCluster(environment={"FDN_DATA__CREDIT_MESSAGES": "64"}) as cluster:
         [node] = cluster.start(1)
@@ -225,6 +229,7 @@ def test_a_close_counts_the_messages_that_a_frozen_node_has_not_taken(run):
 # -- the node stops
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("role", ["publish", "cast"])
 def test_a_sender_loses_nothing_when_the_only_node_restarts(run, cluster, role):
     [node] = cluster.start(1, app=APP)
@@ -243,6 +248,7 @@ def test_a_sender_loses_nothing_when_the_only_node_restarts(run, cluster, role):
     assert heard() == sender.numbers, node.log
 
 
+@pytest.mark.long
 def test_senders_lose_nothing_when_their_node_restarts(run, cluster):
     nodes = cluster.start(2)
     has_begun, is_stopping = threading.Event(), threading.Event()
@@ -277,6 +283,7 @@ def have_handled(receivers, sent) -> None:
         assert (sorted(receiver.numbers) if receiver.role == "work" else receiver.numbers) == sent, receiver.role
 
 
+@pytest.mark.long
 def test_receivers_miss_nothing_when_the_nodes_restart_in_turn(run, cluster):
     nodes = cluster.start(3)
     with fdn.sync.Client(nodes[-1].endpoint, cluster="test", timeout=PATIENCE_S, key_file="") as script:
@@ -292,6 +299,7 @@ def test_receivers_miss_nothing_when_the_nodes_restart_in_turn(run, cluster):
     assert [receiver.errors for receiver in receivers] == [""] * len(receivers)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("program", ["c"], indirect=True)
 @pytest.mark.parametrize("role", ["serve", "subscribe"])
 def test_a_receiver_with_a_backlog_moves_before_it_has_handled_it(run, cluster, role):
@@ -308,6 +316,7 @@ def test_a_receiver_with_a_backlog_moves_before_it_has_handled_it(run, cluster, 
     first.kill()  # its stop would wait for the backlog
 
 
+@pytest.mark.long
 def test_receivers_finish_their_backlogs_and_go_on_when_the_only_node_restarts(run, cluster):
     [node] = cluster.start(1)
     with node.client(PATIENCE_S) as script:
@@ -326,6 +335,7 @@ def test_receivers_finish_their_backlogs_and_go_on_when_the_only_node_restarts(r
     have_handled(receivers, [*range(1, 51)])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("language", ["typescript", "c"])
 def test_confirmed_casts_outlast_a_lost_connection_while_the_client_sends_nothing(start, language):
     count = 2000

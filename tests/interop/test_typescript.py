@@ -108,7 +108,7 @@ fdn.sync.Client(timeout=60).work(say_py).wait()
 }
 
 
-@pytest.mark.long(keep_one_in=2)
+@pytest.mark.long
 @pytest.mark.parametrize(("program", "suffix"), [("node", "mjs"), (sys.executable, "py")], ids=["typescript", "python"])
 def test_a_thawed_worker_begins_no_run_that_it_has_lost(project, node, program, suffix):
     name, file = f"say_{suffix}", f"worker.{suffix}"
@@ -463,6 +463,7 @@ await reader.close();
 """
 
 
+@pytest.mark.long
 def test_open_calls_and_streams_outlive_the_stops_of_their_nodes(project):
     with ProcessCluster(environment=PATIENT) as cluster:
         first, second = cluster.start(2)
@@ -507,6 +508,7 @@ await caller.close();
 """
 
 
+@pytest.mark.long
 def test_a_caller_and_a_server_leave_a_wedged_node(project):
     with ProcessCluster(environment={"FDN_DATA__STALL_MAX_S": "3"}) as cluster:
         [first] = cluster.start(1, app="tests.interop.typescript.wedging:app")

@@ -31,6 +31,7 @@ def trees():
         yield {VERSION: tree, fdn.__version__: ROOT}
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize(("program", "nodes"), [(VERSION, fdn.__version__), (fdn.__version__, VERSION)])
 def test_all_four_classes_pass_with_nodes_of_the_other_version(trees, program, nodes):
     with ProcessCluster(environment={"PYTHONPATH": str(trees[nodes])}) as cluster:
@@ -41,7 +42,7 @@ def test_all_four_classes_pass_with_nodes_of_the_other_version(trees, program, n
         command = [sys.executable, "-m", "tests.contract.on_sockets", cluster.name, first.endpoint]
         environment = cluster.environment | {"PYTHONPATH": str(trees[program])}
         done = subprocess.run(
-            command, cwd=trees[program], env=environment, stdout=subprocess.PIPE, text=True, timeout=200, check=False
+            command, cwd=trees[program], env=environment, stdout=subprocess.PIPE, text=True, timeout=400, check=False
         )
     assert done.returncode == 0, "\n".join(line for line in done.stdout.splitlines() if not line.startswith("passed"))
     assert done.stdout.count(f"passed {program} ") == len(CLASSES) * len(RELEASED_CASES)

@@ -41,6 +41,7 @@ def old_node(release):
             yield process, endpoint, client
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(("kind", "data_dir"), [*((it, "") for it in WRITES), ("key", ":temp:")])
 def test_a_node_without_a_disk_joins_only_while_nothing_is_stored(release, kind, data_dir):
     with old_node(release) as (_, endpoint, client):

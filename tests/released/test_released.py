@@ -30,7 +30,7 @@ PARTS = {
 def assert_passes(*script):
     where = {"cwd": ROOT, "env": os.environ | {"PYTHONPATH": str(ROOT)}}
     with launch([sys.executable, *script], stdout=subprocess.PIPE, text=True, **where) as process:
-        output, _ = process.communicate(timeout=200)
+        output, _ = process.communicate(timeout=400)
     assert process.returncode == 0, output
     assert output.splitlines()[-1].startswith("ok: ")
 

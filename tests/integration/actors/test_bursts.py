@@ -45,6 +45,7 @@ def begun(monkeypatch):
     return keys
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("face", ["client", "node"])
 @virtual
 async def test_a_burst_beyond_the_capacity_keeps_the_rate_and_refuses_the_rest_unsent(small_window, begun, face):

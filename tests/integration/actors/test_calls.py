@@ -59,6 +59,7 @@ async def test_a_call_of_a_new_method_starts_its_actor_on_a_node_that_has_the_me
         await asyncio.gather(*(client.actor("log", key, timeout=5).new() for key in range(12)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("returns", [True, False])
 @virtual
 async def test_a_call_waits_for_the_restart_of_the_only_node_with_its_version(returns):

@@ -25,6 +25,7 @@ async def objects(node: fdn.Node) -> list[int]:
     return await asyncio.gather(*(node.actor("room", key).which() for key in range(18)))
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("rank", range(3), ids=["lowest id", "middle id", "highest id"])
 @pytest.mark.parametrize("is_paused", [True, False], ids=["paused", "cut"])
 @virtual

@@ -51,6 +51,7 @@ def shop(*errors: Exception, amounts: list[int] | None = None) -> fdn.App:
     return app
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(("method", "call_id"), [("place", ""), ("place", "order-1"), ("place_later", "")])
 @virtual
 async def test_a_method_that_a_crash_repeats_changes_an_inner_actor_once(method, call_id):

@@ -62,6 +62,7 @@ def test_a_closed_push_keeps_its_messages_for_a_late_pull(link, place):
     assert bridge.counts() == {"received": len(MESSAGES), "sent": len(MESSAGES)}
 
 
+@pytest.mark.long(keep_one_in=5)
 @pytest.mark.parametrize("durable", ["", "durable"])
 def test_a_closed_pub_loses_no_event(link, place, durable):
     bridge = link(f"pub publish={'stored.' * bool(durable)}closed {durable} {place[0]}")
@@ -71,6 +72,7 @@ def test_a_closed_pub_loses_no_event(link, place, durable):
     eventually("all are sent", lambda: bridge.socket.sent == len(MESSAGES), PATIENCE_S)
 
 
+@pytest.mark.long(keep_one_in=5)
 def test_the_requests_of_a_closed_dealer_are_carried_out(link, client, place, monkeypatch):
     monkeypatch.setattr(callers, "_AHEAD_BYTES_MAX", 1000)
     handled = queue.SimpleQueue()

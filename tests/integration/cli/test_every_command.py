@@ -449,6 +449,7 @@ def test_a_wrong_argument(path: str, typed: Typed) -> None:
 AS_PROCESS = set({path.split()[0]: path for path in ENDING}.values())  # one command of each group
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("path", [pytest.param(it, marks=[pytest.mark.long] * it.startswith("bench")) for it in ENDING])
 def test_json_is_one_document_or_one_a_line(path: str, here: ProcessCluster, typed: Typed) -> None:
     plan = prepared(path, here, typed)

@@ -10,6 +10,7 @@ from fdn.testing import eventually
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
 
+@pytest.mark.long
 def test_a_soak_passes_through_a_kill_and_leaves_nothing_after_ctrl_c(cluster):
     one, two, _ = cluster(3, "--expect", "3")
     words = ("soak", "--join", one.endpoint, "--duration", "1h", "--json")
@@ -27,6 +28,7 @@ def test_a_soak_passes_through_a_kill_and_leaves_nothing_after_ctrl_c(cluster):
         assert (client.streams.list(), client.tasks.counts()) == ([], [])
 
 
+@pytest.mark.long
 def test_a_soak_reports_an_outage_while_only_its_own_worker_lives(cluster):
     [node] = cluster(1, "--expect", "1")
     words = ("soak", "--join", node.endpoint, "--duration", "1h", "--grace", "1s", "--json", "--folder", "run")
@@ -44,6 +46,7 @@ def test_a_soak_reports_an_outage_while_only_its_own_worker_lives(cluster):
     assert report["outages"]
 
 
+@pytest.mark.long
 def test_a_soak_of_a_settings_file_causes_a_fault_and_spares_the_files_folders(cluster):
     (cluster.folder / "prod.toml").write_text(f'data_dir = "{cluster.folder}/data"\n[calls]\ntimeout_s = 9\n')
     done = cluster.command("soak", "--config", "prod.toml", "--duration", "4s", "--json", timeout_s=200)

@@ -35,6 +35,7 @@ def run(case, form):
     return done.stdout, got
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("form", "signals"), [("client", 10_000), ("node", 1000)])
 def test_every_message_of_a_busy_sender_and_of_its_signal_handler_arrives_in_order(form, signals):
     output, got = run("signal_storm", form)

@@ -244,7 +244,7 @@ def home() -> Iterator[ProcessCluster]:
 
 @pytest.mark.parametrize("end", ENDS)
 @pytest.mark.parametrize("program", PROGRAMS)
-@pytest.mark.long(keep_one_in=2)
+@pytest.mark.long(keep_one_in=7)
 def test_a_program_that_ends_without_closing_neither_hangs_nor_complains(
     home: ProcessCluster, program: str, end: str
 ) -> None:

@@ -15,7 +15,7 @@ from tests.docs.examples import Example
 from tests.docs.snippets import ROOT
 from tools.testing import components
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1500)]
 
 TOKENS = 60
 DOWNLOAD = """

@@ -42,6 +42,7 @@ def test_the_page_states_the_limits_of_the_code():
     assert [int(it) * MIB for it in re.findall(r"^\|[^|]+\| (\d+) \|", PAGE, re.MULTILINE)] == limits
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_a_rewritten_key_takes_less_memory_than_stated(cluster: ProcessCluster):

@@ -93,6 +93,7 @@ def system(client, request, **fields):
     return client.call(f"fdn.{request}", fields, channel="coordination")
 
 
+@pytest.mark.long
 def test_a_bulk_action_counts_and_changes_the_tasks_that_the_typed_filter_selects(page, client):
     def fail(error):
         with pytest.raises(fdn.Error):

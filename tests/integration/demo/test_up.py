@@ -95,6 +95,7 @@ def statuses(node: dict[str, Any], cluster: str = "fdn") -> dict[str, str]:
         eye.close()
 
 
+@pytest.mark.long
 def test_the_demonstration_keeps_its_promises_under_strict(up: Up, tmp_path: Path):
     strictness = Strictness(tmp_path)
     up.cluster.environment = strictness.added_to(up.cluster.environment)

@@ -141,6 +141,7 @@ def test_slices_that_come_and_go_are_seen(against, request):
     against(main)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("against", ["emulator", "real"], indirect=True)
 def test_a_missing_right_a_wrong_token_and_a_selector_without_a_match_are_named(against, tmp_path):
     async def main(namespace):

@@ -2,12 +2,15 @@
 
 import json
 
+import pytest
+
 from fdn.errors import Error
 from fdn.testing import ProcessCluster, eventually
 
 APP = "tests.integration.federation.shop"
 
 
+@pytest.mark.long
 def test_the_services_reported_as_dependents_fail_with_their_dependency(cluster: ProcessCluster) -> None:
     cluster.environment["FDN_CLUSTER"] = cluster.name
     (one,) = cluster.start(1, app=f"{APP}:web")

@@ -201,6 +201,7 @@ def test_a_value_that_pydantic_accepts_arrives_as_its_result(kind, right, wrong)
         decode(received_form(encode(wrong)), decoder)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_generated_values_cross_every_border_unchanged():

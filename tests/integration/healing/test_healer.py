@@ -305,7 +305,7 @@ async def test_replace_waits_while_a_supervisor_reports_the_start_of_its_node():
         assert (await outcome(cluster, "helped", other)).remedy == "replace"
 
 
-@pytest.mark.long(keep_one_in=3)
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fourth", "given"),
     [({}, "vote and copies"), ({"stateless": True}, ""), ({"parts": {"streaming": {"stores": False}}}, "vote")],

@@ -10,6 +10,7 @@ from fdn.services.healing.part import HealingPart
 from fdn.testing import Cluster, ProcessCluster, eventually, virtual
 
 
+@pytest.mark.long
 def test_a_node_restarts_in_its_own_process_or_through_its_supervisor(tmp_path):
     with ProcessCluster(tmp_path, name="fdn") as cluster:
         first, second = cluster(2)  # the first node has no seed, and returns at another port

@@ -107,6 +107,7 @@ async def test_a_slow_move_or_a_new_secret_stays_whole_and_the_operator_gets_the
         assert not await node.healing.history()
 
 
+@pytest.mark.long
 @virtual
 async def test_failing_text_is_taken_back_and_the_control_group_is_not_blamed():
     async with store(3) as (node, config, _):
@@ -121,6 +122,7 @@ async def test_failing_text_is_taken_back_and_the_control_group_is_not_blamed():
         assert "instance_worse" not in kinds
 
 
+@pytest.mark.long
 @virtual
 async def test_two_bad_instances_get_one_ejection_each_with_both_sides_measured():
     async with store(3, "eject") as (node, _, world):
@@ -131,6 +133,7 @@ async def test_two_bad_instances_get_one_ejection_each_with_both_sides_measured(
         assert all(it.with_remedy.calls and it.without_remedy.calls for it in actions)
 
 
+@pytest.mark.long
 @virtual
 async def test_a_correction_of_drift_that_is_rolled_back_stays_out(tmp_path):
     (tmp_path / "odd.toml").write_text("[config.store]\ncents = 1\n")

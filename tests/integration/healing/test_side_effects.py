@@ -73,6 +73,7 @@ async def test_an_ejection_stays_helped_when_the_slow_instance_returns_as_planne
         await reach(cluster[0], "helped", "helped")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_everywhere", [False, True])
 @virtual
 async def test_an_instance_is_not_ejected_for_siblings_that_refuse_more_calls(is_everywhere):
@@ -102,6 +103,7 @@ async def deploy(cluster, folder, name, text):
     return node.config(Shop)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_edited_later", [False, True])
 @virtual
 async def test_drift_leaves_a_kill_switch_in_one_file(tmp_path, is_edited_later):
@@ -115,6 +117,7 @@ async def test_drift_leaves_a_kill_switch_in_one_file(tmp_path, is_edited_later)
         assert "config_drift:shop.is_on@n3" in [it.id for it in await cluster[0].problems.ls()]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("fees", "wanted"), [((2, 2), 2), ((2, 3), 1)])
 @virtual
 async def test_a_drift_repair_is_drift_itself_once_no_node_has_its_value(tmp_path, fees, wanted):
@@ -137,6 +140,7 @@ async def test_a_drift_repair_is_drift_itself_once_no_node_has_its_value(tmp_pat
         assert ("config_drift:shop.fee@w0" in [it.id for it in await stray.problems.ls()]) == (wanted == 1)
 
 
+@pytest.mark.long
 @virtual
 async def test_a_deployment_that_outdates_a_drift_repair_is_no_relapse(tmp_path):
     async with Cluster(0) as cluster:

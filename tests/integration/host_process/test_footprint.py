@@ -31,6 +31,7 @@ def listed(*headings):
     return {name for row in re.findall(r"^\| `(.+?)`(?!, `|\w)", sections, re.MULTILINE) for name in row.split("`, `")}
 
 
+@pytest.mark.long(keep_one_in=6)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", PROGRAMS)
 def test_each_change_of_the_process_is_on_the_page(kind):

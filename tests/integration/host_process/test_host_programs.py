@@ -108,6 +108,7 @@ def has_ended(group):
     return True
 
 
+@pytest.mark.long(keep_one_in=5)
 @pytest.mark.parametrize("sender", ["client", "node"])
 @pytest.mark.parametrize("host", HOSTS)
 def test_a_program_sends_reloads_and_stops(host, sender, tmp_path, monkeypatch, pytestconfig):

@@ -53,6 +53,7 @@ def install_later_release(package):
             file.write("LATER = True\n" if path == package / "__init__.py" else "from fdn import LATER\n")
 
 
+@pytest.mark.long
 def test_a_young_node_and_its_new_workers_keep_their_release_until_the_upgrade_restarts_them(package):
     package.with_name("shop.py").write_text(APP)
     with ProcessCluster(name="fdn", environment={"PYTHONPATH": str(package.parent)}) as cluster:
@@ -68,6 +69,7 @@ def test_a_young_node_and_its_new_workers_keep_their_release_until_the_upgrade_r
         assert "LATER" not in node.log
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("temporary", "expected"), [(".", "tasks.js"), ("missing", "restart this node")])
 def test_a_node_loads_deleted_files_from_its_copy_or_asks_for_a_restart(package, tmp_path, temporary, expected):
     variables = os.environ | {"PYTHONPATH": str(package.parent), "TMPDIR": str(tmp_path / temporary)}

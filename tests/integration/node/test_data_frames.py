@@ -48,6 +48,7 @@ async def on_each_route(sent, folder, *, client_submits):
         yield await (await (client if client_submits else node).submit(keep, sent)).result(timeout=120)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_a_data_frame_of_50_megabytes_arrives_equal_and_is_read_in_place(tmp_path):
     numbers = numpy.arange(COUNT)
@@ -76,6 +77,7 @@ def test_a_data_frame_of_50_megabytes_arrives_equal_and_is_read_in_place(tmp_pat
     asyncio.run(main())
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_a_record_array_of_50_megabytes_arrives_equal(tmp_path):
     numbers = numpy.arange(COUNT)

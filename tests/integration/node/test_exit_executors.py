@@ -54,6 +54,7 @@ is_ending.set()
 """
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("form", ["node", "idle_loop", "client", "client_app", "thread", "atexit", "offload"])
 def test_handlers_use_executors_during_the_exit(form):
     done = subprocess.run([sys.executable, "-c", PROGRAM, form], capture_output=True, text=True, timeout=120)

@@ -115,6 +115,7 @@ def finish(receiver):
     receiver.wait_exit()
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize(
     ("how", "verb", "count", "size"),
     [
@@ -139,6 +140,7 @@ def test_a_sender_that_exits_delivers_everything_and_leaves(pair, tmp_path, how,
     receiver.wait_for("INFO member sender left")
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("how", ["run", "sync"])
 @pytest.mark.parametrize("verb", ["cast", "publish"])
 def test_a_receiver_that_exits_finishes_its_backlog_before_its_lifespan(pair, tmp_path, how, verb):
@@ -151,6 +153,7 @@ def test_a_receiver_that_exits_finishes_its_backlog_before_its_lifespan(pair, tm
     assert receiver.lines.index("lifespan ended") > receiver.lines.index("handled 99")
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("how", ["run", "sync"])
 @pytest.mark.parametrize("verb", ["cast", "publish"])
 def test_a_receiver_counts_what_its_time_limit_leaves_unhandled(pair, how, verb):
@@ -178,6 +181,7 @@ def test_ctrl_c_stops_in_order_and_a_second_one_ends_the_wait(pair, how):
     assert receiver.dropped == 20
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("how", "verb", "count", "size", "drain_s"),
     [("sync", "publish", 1, LARGE, 40), ("run", "cast", 2, LARGE, 0.5), ("run", "publish", 600, 20_000, 0)],

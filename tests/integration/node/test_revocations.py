@@ -102,6 +102,7 @@ def kinds(node: fdn.sync.Node) -> set[str]:
     return {it.kind for it in node.problems.ls()}
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("ahead", [("keys",), ("n2",), ("keys", "n2")])
 def test_a_push_passes_every_revision_that_the_store_has_lost(site: Site, ahead: tuple[str, ...]):
     for name in ahead:

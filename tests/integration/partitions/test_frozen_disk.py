@@ -1,5 +1,7 @@
 """A disk that hangs in a read on the user's loop. Virtual time cannot block one node's loop."""
 
+import pytest
+
 from fdn.cli.connection import send_request
 from fdn.services.partitions.requests import ListPartitions
 from fdn.testing import ProcessCluster, eventually
@@ -29,6 +31,7 @@ class Tally:
 """
 
 
+@pytest.mark.long
 def test_the_others_take_the_actors_of_a_node_that_hangs_in_a_read_and_name_its_disk(tmp_path):
     with ProcessCluster(tmp_path) as cluster:
         (tmp_path / "shop.py").write_text(_APP)

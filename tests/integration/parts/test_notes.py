@@ -109,6 +109,7 @@ def test_the_handle_is_typed_in_four_api_variants_and_the_dashboard_has_the_page
     assert "    def all(self) -> dict[str, str]:" in output
 
 
+@pytest.mark.long
 def test_the_command_the_setting_and_the_permission_work_on_real_nodes(checkout, cluster, tmp_path):
     (saved := tmp_path / "saved").mkdir()
     keys = Keys(tmp_path / "keys")

@@ -6,6 +6,8 @@ import shutil
 import signal
 from pathlib import Path
 
+import pytest
+
 from fdn import sync
 from fdn.keys.key_files import KeyFolder
 from fdn.keys.rules import Rule
@@ -26,6 +28,7 @@ def endpoint_of(process):
     return json.loads(first_line(process))["endpoint"]
 
 
+@pytest.mark.long
 def test_ask_all_names_the_killed_the_stopped_and_the_denying_member_of_ten(cluster, tmp_path):
     keys = Keys(tmp_path / "keys")
     for number in range(4, 11):

@@ -30,6 +30,7 @@ def nodes_of(process) -> list[dict]:
     return ready.get("workers", [ready])
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize(
     ("flags", "stop"),
     [
@@ -52,6 +53,7 @@ def test_the_same_command_finds_its_identity_and_data(flags, stop, cluster):
         assert client.kv.get("price").value == b"4"
 
 
+@pytest.mark.long
 def test_simultaneous_commands_get_different_folders_and_a_restart_keeps_each(cluster):
     commands = Commands(cluster)
     processes = [commands.spawn(), commands.spawn()]
@@ -67,6 +69,7 @@ def test_simultaneous_commands_get_different_folders_and_a_restart_keeps_each(cl
     assert nodes_of(nodes[second])[0]["node"] == second
 
 
+@pytest.mark.long
 def test_a_joiner_without_data_follows_its_seed_into_a_new_cluster(cluster):
     commands = Commands(cluster)
     for price in (b"4", b"5"):

@@ -117,6 +117,7 @@ def missing(client, n, replies):
     return [feature for feature, reply in replies.items() if not FEATURES[feature][1](client, n, reply)]
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("way", WAYS)
 def test_an_acknowledged_write_survives_sigterm_and_sigkill_of_every_process(way, tmp_path):
     commands, has_disk = WAYS[way]

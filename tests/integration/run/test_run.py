@@ -141,7 +141,7 @@ def test_workers_are_a_cluster_and_none_is_missed(cluster: ProcessCluster, shop:
     gone(*run.pids)
 
 
-@pytest.mark.long(keep_one_in=2)
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks the workers")
 @pytest.mark.parametrize("end", [signal.SIGINT, signal.SIGKILL])
 def test_forked_workers_are_children_with_their_own_app_and_random_numbers(cluster: ProcessCluster, shop: Path, end):

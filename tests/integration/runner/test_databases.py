@@ -28,7 +28,7 @@ def run(client, name, alias="default", query=SESSION):
     return client.submit(name, alias, query).result(60)
 
 
-@pytest.mark.long(keep_one_in=8)
+@pytest.mark.long
 @pytest.mark.parametrize("place", ["thread", "worker"])
 @pytest.mark.parametrize("kind", ["task", "step", "service", "async"])
 def test_an_ended_session_fails_no_later_run(client, postgres, kind, place):

@@ -16,6 +16,7 @@ from tools.soaks import metrics as merged_metrics
 from tools.testing import components
 
 
+@pytest.mark.long
 def test_quantiles_merge_and_a_killed_and_a_stopped_node_are_named(capsys):
     assert merged_metrics.run(["--nodes", "4", "--samples", "2000", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["degraded"]["exit_status"] == 9

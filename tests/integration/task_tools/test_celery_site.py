@@ -71,6 +71,7 @@ def test_the_moved_project_passes_the_same_tests(moved):
     assert "Ran 11 tests" in django("test", "--settings=mysite.testing")
 
 
+@pytest.mark.long
 def test_the_moved_project_runs_under_preloading_gunicorn(moved):
     pytest.importorskip("gunicorn")
     django("migrate", "--run-syncdb", "--settings=mysite.settings")

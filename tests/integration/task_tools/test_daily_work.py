@@ -21,6 +21,7 @@ def output_of(script):
     return done.stdout.splitlines()
 
 
+@pytest.mark.long
 def test_a_scripts_worker_process_delays_through_its_node_and_notifies_its_hook():
     assert output_of("""
         import fdn.sync
@@ -55,6 +56,7 @@ def test_a_scripts_worker_process_delays_through_its_node_and_notifies_its_hook(
     ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("date", ["1970-01-01", "2020-01-01"], ids=["behind the real clock", "ahead of it"])
 def test_a_blocking_node_works_under_freezegun_and_its_functions_see_the_frozen_time(date):
     pytest.importorskip("freezegun")
@@ -120,6 +122,7 @@ def test_windows_gets_one_sentence():
     """) == ["fdn needs Linux or macOS; on Windows, run it in WSL"]
 
 
+@pytest.mark.long
 def test_a_breakpoint_takes_commands_under_reload(tmp_path, monkeypatch):
     places = {"on_thread": "@app.task\n", "on_loop": "@app.task\nasync ", "in_worker": "@app.task(processes=1)\n"}
     tasks = [f"{head}def {name}(words):\n    breakpoint()\n    return words\n" for name, head in places.items()]

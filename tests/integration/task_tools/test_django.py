@@ -34,6 +34,7 @@ def test_a_django_project_works_on_sqlite(pytestconfig, tmp_path):
     check_project(pytestconfig, {"TEST_DATABASE": json.dumps(database)})
 
 
+@pytest.mark.long
 def test_the_tests_of_a_django_project_pass(tmp_path):
     site = shutil.copytree(Path(__file__).with_name("tested_site"), tmp_path / "site")
     environment = os.environ | {"DJANGO_SETTINGS_MODULE": "settings"}

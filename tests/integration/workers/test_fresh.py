@@ -84,6 +84,7 @@ SHARING = """
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_mixed", [False, True])
 @virtual
 async def test_workers_keep_what_a_module_shares_and_empty_no_file(module, tmp_path, caplog, is_mixed):

@@ -46,6 +46,7 @@ async def test_the_limit_of_a_queue_is_refused_before_the_first_call(option):
     assert not runs
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("place", ["loop", "thread", "process"])
 @virtual
 async def test_retries_follow_the_tasks_rules(place, tmp_path):
@@ -75,6 +76,7 @@ async def test_retries_follow_the_tasks_rules(place, tmp_path):
                 await run(cluster[0], way, flaky, f"final {way}")
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("way", WAYS)
 @virtual
 async def test_the_limits_of_a_run_apply(way):
@@ -105,6 +107,7 @@ async def test_the_limits_of_a_run_apply(way):
             await run(cluster[0], way, large, 1)
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("kind", ["task", "thread", "service"])
 @virtual
 async def test_a_timeout_fails_one_item_and_repeats_none(kind, tmp_path):
@@ -173,6 +176,7 @@ async def test_maps_share_the_slots_of_a_task():
     assert peaks == [1, 1, 1]
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("size", [4, 100_000])
 @pytest.mark.parametrize("is_local", [False, True])
 @virtual
@@ -202,6 +206,7 @@ def test_waiting_calls_share_the_copy_of_a_large_value():
     assert first is second is not array
 
 
+@pytest.mark.long
 def test_joblib_sets_the_threads_of_local_workers_and_applies_a_tasks_options(tmp_path):
     app = fdn.App()
 
