@@ -597,6 +597,7 @@ class Node(
             peers = self._data.links.connected_peers()
             await self.drain()
             await done_within(max(left_s(), least_s), self._remaining.take_last_messages())
+            await self._parts.interrupt()
             if not await done_within(self.settings.stop_timeout_s, self._lifespans.leave()):
                 _log.error("a lifespan did not exit within stop_timeout_s=%g", self.settings.stop_timeout_s)
             if self._runner.submissions:

@@ -73,6 +73,9 @@ class Part:
         """Return what the cluster loses if this node stops now and never returns."""
         return StopSafety()
 
+    async def interrupt(self) -> None:
+        """Stop the program's code that has outlasted the drain, with a timeout. The lifespans exit afterwards."""
+
     async def leave(self) -> None:
         """Hand responsibilities over, with a timeout on each wait. The node has drained; its links are open."""
 

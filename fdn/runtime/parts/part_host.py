@@ -235,6 +235,11 @@ class PartHost:
                 await self._run_guarded(part, collect(part))
         return risks
 
+    async def interrupt(self) -> None:
+        """Let each part stop the program's code that has outlasted the drain."""
+        for part in [*self._started.values()]:
+            await self._run_guarded(part, part.interrupt())
+
     async def leave(self) -> None:
         """Let each part hand its responsibilities over, in reverse order. Log what the cluster loses by the stop."""
         for name, declared in reversed(self.declared.items()):

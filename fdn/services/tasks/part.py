@@ -273,6 +273,9 @@ class TasksPart(Part):
         self._steps_end_at = min(self._steps_end_at, ends_at)
         await asyncio.gather(*(runner.drain() for _, runner in self._all_runners()))
 
+    async def interrupt(self) -> None:
+        await asyncio.gather(*(runner.interrupt(_LEAVE_S / 2) for runner in self._runners.values()))
+
     async def leave(self) -> None:
         for runners in (self._attached, self._runners):  # the last pull of a name follows all of its reports
             await asyncio.gather(*(runner.leave(_LEAVE_S) for runner in runners.values()))

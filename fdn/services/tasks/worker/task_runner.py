@@ -206,17 +206,22 @@ class TaskRunner:
         self.stop_pulling()
         await self._is_empty.wait()
 
+    async def interrupt(self, timeout_s: float) -> None:
+        """Take no further task, stop the runs, and wait until they have ended and are reported."""
+        self._is_leaving = True
+        self.stop_pulling()
+        for run in self._held.values():
+            if not run.is_ending:
+                run.stop()
+        await done_within(timeout_s, self._is_empty.wait())
+
     async def leave(self, timeout_s: float) -> None:
         """Stop the runs, and return their tasks to the leader, which counts no crash for them."""
         if self._puller._pulling is None:
             return
         self._takes_more = False
-        self._is_leaving = True
         cancel(self._pulling)
-        for run in self._held.values():
-            if not run.is_ending:
-                run.stop()
-        await done_within(timeout_s / 2, self._is_empty.wait())
+        await self.interrupt(timeout_s / 2)
         self._held.clear()  # a blocked thread ends with the process
         with contextlib.suppress(Error, TimeoutError):
             async with asyncio.timeout(timeout_s / 2):

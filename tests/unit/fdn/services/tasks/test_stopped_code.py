@@ -169,6 +169,38 @@ async def test_a_task_that_catches_the_cancellation_of_a_stop_runs_again():
 
 
 @virtual
+async def test_a_stop_ends_tasks_and_steps_before_the_lifespans_close_what_they_use():
+    app = fdn.App()
+
+    @app.lifespan
+    async def database(node):
+        yield
+        await do("closed", 3)
+
+    async def query() -> None:
+        while "restarted" not in effects:
+            assert "closed" not in effects
+            await asyncio.sleep(1)
+
+    @app.task
+    async def plain() -> None:
+        await query()
+
+    @app.workflow
+    async def durable(flow: fdn.Flow) -> None:
+        await flow.step(query)
+
+    async with Cluster(1, app=app) as cluster:
+        ids = [(await cluster[0].submit(it)).id for it in (plain, durable)]
+        await cluster.advance(1)
+        await cluster.stop(0)
+        effects.append("restarted")
+        await cluster.start(0)
+        await cluster.advance(15)
+        assert [(await cluster[0].tasks.get(it)).state for it in ids] == ["succeeded"] * 2
+
+
+@virtual
 async def test_a_task_that_catches_the_cancellation_at_its_timeout_fails():
     app = fdn.App()
 
