@@ -208,6 +208,7 @@ class TaskGrant(msgspec.Struct, array_like=True, gc=False):
         is_unvalidated: Whether the arguments are new input, which no validator outside a model has seen.
         has_history: Whether a workflow has stored entries for the task.
         is_input: Whether the run validates each argument that lacks its validators' result.
+        is_exclusive: Whether the task has a unique key or a stored schedule, whose runs must not overlap.
     """
 
     id: str
@@ -230,6 +231,7 @@ class TaskGrant(msgspec.Struct, array_like=True, gc=False):
     parameters: str = ""
     has_history: bool = False
     is_input: bool = False
+    is_exclusive: bool = False
 
 
 class PullReply(msgspec.Struct, array_like=True):

@@ -41,6 +41,7 @@ def grant_of(record: TaskRecord, settings: TaskSettings, head: WorkflowRow | Non
         is_input=record.is_input,
         parameters=record.parameters,
         has_history=head is not None and head.steps > 0,
+        is_exclusive=bool(record.unique or record.schedule),
     )
     if record.crashes:
         # A task may kill its node only after the probation. So lengthen the probation until it covers the crash.

@@ -16,8 +16,9 @@ states:
 - While the waiter queues with the other names, the runner requests no task.
 - With `_is_reserved`, the waiter holds a slot. The next grant takes it over, or it is freed after `_RESERVED_S`.
 
-A thread may outlive its run, as after a timeout. It then still occupies its slot. Under `concurrency=`, the grant also
-stays until the thread ends. A success or a final failure is still reported at once, and any other outcome only then.
+A thread may outlive its run, as after a timeout. It then still occupies its slot. Under `concurrency=`, a unique key
+or a schedule, the grant also stays until the thread ends. A success or a final failure is still reported at once, and
+any other outcome only then.
 
 Workflows and client workers subclass the runner.
 """
@@ -461,12 +462,12 @@ class TaskRunner:
         if (thread := run.holding.blocked) is None or thread.done():
             self._report(report)
         else:
-            self._report_blocked(report, thread)
+            self._report_blocked(run.grant, report, thread)
 
-    def _report_blocked(self, report: RunReport, thread: "asyncio.Future[Any]") -> None:
-        """Report a run whose thread is still running. Under `concurrency=`, keep the grant until the thread ends."""
+    def _report_blocked(self, grant: TaskGrant, report: RunReport, thread: "asyncio.Future[Any]") -> None:
+        """Report a run whose thread is still running. If it excludes others, keep the grant until the thread ends."""
         last: RunReport | None = None
-        if not self._policy.concurrency:
+        if not (grant.is_exclusive or self._policy.concurrency or self._policy.has_schedule):
             self._report(report)
         elif report.outcome in ("succeeded", "failed"):
             self._report(msgspec.structs.replace(report, is_blocked=True))

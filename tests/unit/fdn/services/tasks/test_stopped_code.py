@@ -273,6 +273,29 @@ async def test_a_retry_under_concurrency_waits_for_the_thread_of_an_async_task()
     assert "thread_blocked" in kinds
 
 
+@pytest.mark.parametrize("retries", [0, 1])
+@pytest.mark.parametrize("rule", ["unique", "declared schedule", "stored schedule"])
+@virtual
+async def test_a_unique_key_and_a_schedule_wait_for_a_thread_that_outlives_its_timeout(rule, retries):
+    app, thread = fdn.App(), BlockedThread()
+    options = {"unique": {"unique": True}, "declared schedule": {"every": 2}}.get(rule, {})
+
+    @app.task(timeout=0.05, retries=retries, backoff=0.1, **options)
+    async def export() -> None:
+        await (do("next") if effects else thread.run())
+
+    async with Cluster(1, app=app) as cluster:
+        if rule == "stored schedule":
+            await cluster[0].tasks.schedule(export, id="ann", every=2)
+        for _ in range(2):
+            if rule == "unique":
+                await cluster[0].submit(export)
+            await cluster.advance(5)
+        await thread.end()
+        await until(lambda: "next" in effects)
+    assert effects[:3] == ["begin", "end", "next"]
+
+
 @pytest.mark.parametrize(("cause", "blocked_s"), [("timeout", 5), ("cancel", 5), ("timeout", 40)])
 @virtual
 async def test_undo_before_waits_for_the_thread_of_its_step_or_the_step_is_named(cause, blocked_s):
