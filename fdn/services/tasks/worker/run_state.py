@@ -5,7 +5,6 @@ import dataclasses
 import functools
 import math
 import random
-import signal
 import subprocess
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
@@ -24,9 +23,7 @@ from fdn.values.type_notes import always_note
 
 __all__ = ("HeldRun", "RunInterrupted", "RunnerHost")
 
-# The return codes of a process that a stop signal has ended: as `subprocess` reports them, and as a shell does.
-_STOPPED_CODES: Final = (-signal.SIGTERM, -signal.SIGINT, 128 + signal.SIGTERM, 128 + signal.SIGINT)
-_SIGNAL_LAG_S: Final = 0.5  # a subprocess may die of such a signal before the node has handled it
+_SIGNAL_LAG_S: Final = 0.5  # a subprocess may die of a stop signal before the node has handled it
 
 
 def _loop_time() -> float:
@@ -70,9 +67,12 @@ class RunnerHost:
     may_store_timers: Callable[[], bool] = lambda: True
 
     async def is_caused_by_stop(self, error: BaseException) -> bool:
-        """Return whether an error tells that the signal which stops this node has also ended a run's subprocess."""
+        """Return whether a run's subprocess has failed while this node stops.
+
+        The stop signal may have reached the subprocess too. A program that handles it exits with any code.
+        """
         causes = (error, error.__cause__, error.__context__)
-        if not any(isinstance(it, subprocess.CalledProcessError) and it.returncode in _STOPPED_CODES for it in causes):
+        if not any(isinstance(it, subprocess.CalledProcessError) for it in causes):
             return False
         await asyncio.sleep(0 if self.is_draining() else _SIGNAL_LAG_S)
         return self.is_draining()

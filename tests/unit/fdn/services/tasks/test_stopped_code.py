@@ -371,9 +371,11 @@ async def test_a_step_sees_is_cancelled_before_its_clean_up(cause):
         assert effects == ["begin", True]
 
 
-@pytest.mark.parametrize(("code", "state"), [(-15, "succeeded"), (1, "failed")])
+@pytest.mark.parametrize(
+    ("code", "stop_in_s", "state"), [(-15, 0, "succeeded"), (255, 0, "succeeded"), (1, 1, "failed")]
+)
 @virtual
-async def test_a_subprocess_that_the_stop_signal_ends_fails_no_task_and_no_step(code, state):
+async def test_a_subprocess_that_the_stop_signal_ends_fails_no_task_and_no_step(code, stop_in_s, state):
     app = fdn.App()
 
     async def convert(what: str) -> None:
@@ -392,6 +394,7 @@ async def test_a_subprocess_that_the_stop_signal_ends_fails_no_task_and_no_step(
     async with Cluster(1, app=app) as cluster:
         ids = [(await cluster[0].submit(it)).id for it in (plain, durable)]
         await until(lambda: "died" in effects)  # the node handles the signal last
+        await asyncio.sleep(stop_in_s)
         await cluster.stop(0)
         await cluster.start(0)
         await cluster.advance(15)
