@@ -42,6 +42,7 @@ class ThreadRun:
     """
 
     __slots__ = (
+        "_began",
         "_call",
         "_error",
         "_is_interrupted",
@@ -59,6 +60,7 @@ class ThreadRun:
         self.ended: asyncio.Future[None] = loop.create_future()
         self.context = contextvars.copy_context()
         self.abandoned_at = 0.0
+        self._began = 0.0
         self._call = call
         self._lock = threading.Lock()
         self.thread = 0
@@ -67,7 +69,7 @@ class ThreadRun:
         self._error: BaseException | None = None
 
     def __call__(self) -> None:
-        began = monotonic()
+        self._began = monotonic()
         try:
             try:
                 with self._lock:
@@ -82,10 +84,11 @@ class ThreadRun:
                         _absorb_interrupt()
         except BaseException as error:
             self._error = error
-        GIL.on_run(self.name, began)
+        GIL.on_run(self.name, self._began)
 
     def run_plainly(self) -> Any:
         """Run the call as a job of `loop.run_in_executor`, which has no context and is never interrupted."""
+        self._began = monotonic()
         with self._lock:
             if self._is_interrupted:
                 return None
@@ -115,6 +118,13 @@ class ThreadRun:
             if self.thread and not self._is_interrupted:
                 _interrupt(self.thread)
             self._is_interrupted = True
+
+    def kill_subprocesses(self) -> None:
+        """Kill the processes that the call has started, if it still runs."""
+        from fdn.runner.subprocesses import kill_subprocesses
+
+        with self._lock:
+            kill_subprocesses(self.thread, monotonic() - self._began)
 
     def result(self) -> Any:
         """Return the result of the ended call, or raise its error."""

@@ -20,6 +20,7 @@ import msgspec
 from fdn.declarations import shared_tasks
 from fdn.errors import BadRequest, ConfigError, Conflict, DeadlineExceeded, NotFound, Unreachable
 from fdn.parts import PartOf
+from fdn.runner.current_node import current_run_var
 from fdn.runner.origins import origin_of
 from fdn.runtime.control.request_dispatch import responds_to
 from fdn.runtime.membership.disks import no_disk_error, sees_disk
@@ -275,6 +276,10 @@ class TasksPart(Part):
 
     async def interrupt(self) -> None:
         await asyncio.gather(*(runner.interrupt(_LEAVE_S / 2) for runner in self._runners.values()))
+        # A subprocess would go on beside the task's next run. `leave` waits for the threads that this frees.
+        for call in self.kernel.runner.abandoned:
+            if call.context.get(current_run_var) is not None:
+                call.kill_subprocesses()
 
     async def leave(self) -> None:
         for runners in (self._attached, self._runners):  # the last pull of a name follows all of its reports

@@ -2,13 +2,16 @@
 
 import asyncio
 import contextlib
+import fcntl
 import subprocess
+import sys
 import threading
 from typing import Any
 
 import pytest
 
 import fdn
+import fdn.sync
 from fdn.testing import Cluster, until, virtual
 
 effects: list[Any] = []
@@ -399,6 +402,37 @@ async def test_a_subprocess_that_the_stop_signal_ends_fails_no_task_and_no_step(
         await cluster.start(0)
         await cluster.advance(15)
         assert [(await cluster[0].tasks.get(it)).state for it in ids] == [state] * 2
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_stop_kills_the_subprocesses_of_a_blocked_thread_and_spares_those_of_an_earlier_run(is_async, tmp_path):
+    app, has_begun = fdn.App(), threading.Event()
+
+    def convert(blocks: bool) -> None:
+        if not blocks:
+            effects.append(subprocess.Popen(["sleep", "60"]))
+            subprocess.run(["sleep", "0.05"], check=True)  # /proc gives start times in ticks
+            return
+        with (tmp_path / "lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            effects.append(subprocess.Popen(["sh", "-c", "sleep 60; true"], stdin=lock))  # both hold the lock
+        has_begun.set()
+        effects[1].wait()
+
+    async def on_loop(blocks: bool) -> None:
+        await asyncio.to_thread(convert, blocks)
+
+    task = app.task(name="convert", concurrency=1)(on_loop if is_async else convert)
+    with fdn.sync.Node(app, data_dir=":temp:", drain_timeout_s=0.1) as node:
+        node.submit(task, False).result(20)
+        node.submit(task, True)
+        assert has_begun.wait(20)
+    with effects[0] as earlier, effects[1], (tmp_path / "lock").open() as lock:
+        status = earlier.poll()
+        earlier.kill()
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    assert status is None
 
 
 @virtual
