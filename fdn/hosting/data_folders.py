@@ -6,6 +6,7 @@
 
 With `bind = "...:7400+"`, a process takes the first folder from `port-7400` upwards that no other process has claimed.
 The port that it gets has no influence, so another project's node on port 7400 does not part it from its data.
+A process that stops says so in its claim file. A new process waits for that folder, instead of taking the next one.
 """
 
 import contextlib
@@ -13,6 +14,7 @@ import errno
 import fcntl
 import glob
 import os
+import time
 from collections.abc import Callable, Collection, Sequence
 from itertools import chain
 from pathlib import Path
@@ -26,6 +28,7 @@ from fdn.settings.fields import TEMPORARY
 __all__ = (
     "DEFAULT_FOLDER",
     "DEFAULT_ROOT",
+    "announce_stop",
     "check_no_data_is_hidden",
     "default_folder",
     "holds_data",
@@ -41,7 +44,8 @@ _USUAL_HOSTS: Final = ("127.0.0.1", "::1", "localhost")
 _JOINED: Final = "joined"  # a marker file in a default folder, if the last start had seeds or discovery
 _CONFIG_CACHE: Final = "config"  # the stem of the file that caches the live configuration
 _LOG_STORES: Final = ("streams", "partitions")  # the stems of the stores that a node without a replica has too
-_claimed: Final[set[Path]] = set()  # by this process
+_POLL_S: Final = 0.05
+_claimed: Final[dict[Path, int]] = {}  # this process's folders, with the descriptors of their claim files
 os.register_at_fork(after_in_child=_claimed.clear)
 
 
@@ -78,7 +82,8 @@ def default_folder(settings: Settings, root: Path, notify: Callable[[str], None]
         _make_root(root)
         parent.mkdir(mode=0o700, exist_ok=True)
         # A supervisor that rereads its settings keeps its folder. If all are taken, the node's start reports that.
-        folder = next(chain(_claimed.intersection(folders), filter(_claim, folders)), folders[0])
+        claims = (it for it in folders if _claim_after_stop(it, settings, notify))
+        folder = next(chain(_claimed.keys() & folders, claims), folders[0])
         folder.mkdir(mode=0o700, exist_ok=True)
     except OSError as error:
         folder = folders[0]
@@ -90,6 +95,13 @@ def default_folder(settings: Settings, root: Path, notify: Callable[[str], None]
             _note_joining(folder, joins=settings.joins)
     notify(f"data is stored in {folder}; set data_dir to choose another folder")
     return str(folder)
+
+
+def announce_stop() -> None:
+    """Tell new processes that this one is about to release its default folder. A signal handler may call this."""
+    for descriptor in _claimed.values():
+        with contextlib.suppress(OSError):
+            os.ftruncate(descriptor, 1)
 
 
 def check_no_data_is_hidden(data_dir: str, workers: Sequence[str] = ()) -> None:
@@ -302,6 +314,23 @@ def _is_claimed(folder: Path) -> bool:
     return False
 
 
+def _claim_after_stop(folder: Path, settings: Settings, notify: Callable[[str], None]) -> bool:
+    """Do `_claim`, but wait for a process that has announced its stop.
+
+    Raises:
+        ConfigError: That process has not ended in the time that a stop may take.
+    """
+    for count in range(round((settings.drain_timeout_s + 3 * settings.stop_timeout_s) / _POLL_S)):
+        if (is_claimed := _claim(folder)) or not _claim_file(folder).stat().st_size:
+            return is_claimed
+        if not count:
+            notify(f"waiting for the node that stops in {folder}")
+        time.sleep(_POLL_S)
+    raise ConfigError(
+        f"the node that stops in {folder} still runs", hint="start again when its process has ended", key="data_dir"
+    )
+
+
 def _claim(folder: Path) -> bool:
     """Reserve a folder until this process ends. Return false if another process has reserved it.
 
@@ -311,10 +340,11 @@ def _claim(folder: Path) -> bool:
     descriptor = os.open(_claim_file(folder), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        os.ftruncate(descriptor, 0)  # the former process's `announce_stop`
     except OSError as error:
         os.close(descriptor)
         if error.errno in (errno.EACCES, errno.EAGAIN):
             return False
         raise
-    _claimed.add(folder)
+    _claimed[folder] = descriptor
     return True

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import Error, exit_status
-from fdn.hosting.data_folders import DEFAULT_ROOT, check_no_data_is_hidden, default_folder
+from fdn.hosting.data_folders import DEFAULT_ROOT, announce_stop, check_no_data_is_hidden, default_folder
 from fdn.hosting.init_process import leave_pid_1
 from fdn.hosting.log_format import LineFormatter, adopt_handler
 from fdn.hosting.node_settings import load_with_arguments
@@ -325,6 +325,7 @@ class _NodeMain:
             os.write(2, b"ended at once\n")
             os._exit(INTERRUPTED)
         if meaning == "drain":
+            announce_stop()
             ignore_sigterm_at_exit()
             survive_closed_pipe()
             # A stop signal overrides a requested restart.

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn.errors import DeadlineExceeded, Error, from_wire
-from fdn.hosting.data_folders import DEFAULT_FOLDER
+from fdn.hosting.data_folders import DEFAULT_FOLDER, announce_stop
 from fdn.hosting.processes.child_cluster import RestartedProcess, describe_end, read_start_report, stop_all
 from fdn.hosting.processes.interrupt import Interrupt
 from fdn.hosting.processes.leash import SHARED_INPUT
@@ -354,6 +354,7 @@ async def supervise(options: WorkerOptions, reporter: WorkerReporter) -> int:
                 keep = start_task(work)
                 status = keep.result() if await interrupt.finishes(keep) else 0
         finally:
+            announce_stop()
             if interrupt.first.is_set():
                 reporter.note("the workers drain; Ctrl-C again ends them at once")
             has_drained = await workers.stop(interrupt.second)

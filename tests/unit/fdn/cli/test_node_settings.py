@@ -204,6 +204,27 @@ input()
     assert [Path(node.settings.data_dir).name for node in nodes] == ["port-7404", "port-7400"]
 
 
+def test_a_start_waits_for_the_folder_of_a_node_that_stops(nodes):
+    program = """
+import pathlib, fdn
+from fdn.hosting.data_folders import announce_stop, default_folder
+default_folder(fdn.Settings(bind="127.0.0.1:7400+"), pathlib.Path("fdn-data").absolute(), lambda text: None)
+announce_stop()
+print(flush=True)
+input()
+"""
+    settings, root = fdn.Settings(bind="127.0.0.1:7400+"), Path("fdn-data").absolute()
+    hurried = fdn.Settings(bind="127.0.0.1:7400+", drain_timeout_s=0.1, stop_timeout_s=0.1)
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+        other.stdout.readline()
+        with pytest.raises(fdn.ConfigError, match="still runs"):
+            data_folders.default_folder(hurried, root, print)
+        folder = data_folders.default_folder(
+            settings, root, lambda text: "waiting" in text and other.communicate(b"\n")
+        )
+    assert Path(folder).name == "port-7400"
+
+
 @pytest.mark.parametrize(
     ("sources", "said"),
     [
