@@ -598,6 +598,8 @@ class Node(
             await self.drain()
             await done_within(max(left_s(), least_s), self._remaining.take_last_messages())
             await self._parts.interrupt()
+            if self._drain_barrier is not None:
+                await done_within(max(left_s(), 0.0) + close_s / 2, self._drain_barrier())
             if not await done_within(self.settings.stop_timeout_s, self._lifespans.leave()):
                 _log.error("a lifespan did not exit within stop_timeout_s=%g", self.settings.stop_timeout_s)
             if self._runner.submissions:

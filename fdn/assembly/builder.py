@@ -161,6 +161,7 @@ class Assembly:
         self._draining = False
         self._hands_over = False  # whether this node drains, and its clients can move to another member
         self._has_default_folder = False  # whether fdn has chosen the `data_dir`, and no setting states it
+        self._drain_barrier: Callable[[], Awaitable[None]] | None = None  # waits for the nodes that stop with this one
         self._has_drained_for_stop = False
         self._import_s = 0.0  # the time that the command line took to import the node and its apps
         self._stopping: asyncio.Task[None] | None = None

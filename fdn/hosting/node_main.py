@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import Error, exit_status
 from fdn.hosting.data_folders import DEFAULT_ROOT, announce_stop, check_no_data_is_hidden, default_folder
+from fdn.hosting.drain_barrier import join_barrier
 from fdn.hosting.init_process import leave_pid_1
 from fdn.hosting.log_format import LineFormatter, adopt_handler
 from fdn.hosting.node_settings import load_with_arguments
@@ -101,6 +102,7 @@ def run_node(
     restarter = RESTARTERS[node] = restarter or ProcessRestarter(may_exec=False)
     RELEASE.pin(_UNTIL_EXIT)  # the steps after the node's stop may import too
     restarter.is_loop_closed.clear()
+    node._drain_barrier = join_barrier()
 
     async def main() -> int:
         status = await _NodeMain(node, on_ready, on_hangup, notify).run()

@@ -219,7 +219,8 @@ class LocalCluster:
     async def close(self, at_once: asyncio.Event) -> bool:
         """Do `stop_all` for the nodes, and complete their logs."""
         try:
-            return await stop_all(self.nodes, at_once, _STOP_TIMEOUT_S)
+            with self._spawner.barrier.stopping_all():
+                return await stop_all(self.nodes, at_once, _STOP_TIMEOUT_S)
         finally:
             await asyncio.gather(*(self._finish_pump(node) for node in self.nodes))
 

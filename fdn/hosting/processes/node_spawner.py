@@ -19,6 +19,7 @@ import threading
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import IO, Any, Final, TypeAlias
 
+from fdn.hosting.drain_barrier import DrainBarrier
 from fdn.hosting.processes import leash
 
 __all__ = ("ChildProcess", "NodeSpawner", "spawn")
@@ -126,6 +127,7 @@ class NodeSpawner:
     """Starts nodes as children of this process, each in a session of its own. Use it on the main thread."""
 
     def __init__(self) -> None:
+        self.barrier = DrainBarrier()
         self._spares: list[_Spare] = []
 
     @contextlib.asynccontextmanager
@@ -154,6 +156,8 @@ class NodeSpawner:
         Its standard input is the pipe of `fdn.hosting.processes.leash`.
         """
         command = leash.command("fdn.cli", *arguments)
+        env = {**env, **self.barrier.environment}
+        pass_fds = (*pass_fds, self.barrier.descriptor)
         if self._spares:
             spare = self._spares.pop()
             with contextlib.suppress(ConnectionError):  # the spare has died

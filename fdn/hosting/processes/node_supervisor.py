@@ -202,7 +202,8 @@ class WorkerProcesses:
     async def stop(self, at_once: asyncio.Event) -> bool:
         """Do `stop_all` for the workers. Return whether each has drained and exited by itself."""
         serving = [worker for worker in self.workers if worker.runs and worker.ready]
-        drained = await stop_all(self.workers, at_once, self._options.stop_timeout_s)
+        with self._spawner.barrier.stopping_all():
+            drained = await stop_all(self.workers, at_once, self._options.stop_timeout_s)
         for worker in serving:
             # A worker handles SIGTERM until it has drained, so death by that signal loses nothing.
             if (status := await worker.ended()) not in (0, -signal.SIGTERM, RESTART_STATUS):
