@@ -55,6 +55,7 @@ from fdn.messages.failure_log import flush_failure_logs
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.observers import Observer, combined
 from fdn.messages.payloads import PLAIN
+from fdn.receiving.cursor import fail_left
 from fdn.runner.current_node import node_id_var
 from fdn.runner.django_imports import check_web_imports
 from fdn.runtime.diagnostics.call_site import raise_site
@@ -202,7 +203,8 @@ class Node(
         await self.start()
         return self
 
-    async def __aexit__(self, *exception: object) -> None:
+    async def __aexit__(self, kind: object = None, error: object = None, traceback: object = None) -> None:
+        fail_left(error)
         await self.stop()
 
     async def start(self) -> None:

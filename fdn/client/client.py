@@ -197,7 +197,11 @@ class Client(ClientServingMethods):
         await self.connect()
         return self
 
-    async def __aexit__(self, *exception: object) -> None:
+    async def __aexit__(self, kind: object = None, error: object = None, traceback: object = None) -> None:
+        if error is not None:
+            from fdn.receiving.cursor import fail_left  # imported late, so that a script starts quickly
+
+            fail_left(error)
         await self.close()
 
     async def connect(self, *, wait: Duration = 0.0) -> None:

@@ -20,6 +20,7 @@ __all__ = (
     "BatchCursor",
     "Cursor",
     "acquire",
+    "fail_left",
     "finish_readers",
     "holds_event",
     "mark_last",
@@ -205,6 +206,15 @@ def return_own(front: EventSource[Any], error: BaseException | None = None) -> N
     for delivery in own + ([] if request is None else request.untouched()):
         delivery.settle(Outcome.RETURNED if error is None else outcome_of(error), error)
     front._source._return_left(error)
+
+
+def fail_left(error: object) -> None:
+    """Fail the events of the caller's ended loops, if `error` is an exception that leaves a node or a client."""
+    if isinstance(error, Exception):
+        for request in _requests.get().values():
+            if request.is_left and request.reader() is current_runner():
+                for delivery in request.untouched():
+                    delivery.settle(Outcome.FAILED, error)
 
 
 def _own_deliveries() -> list[Delivery]:

@@ -72,6 +72,7 @@ class Delivery:
         repeats: The earlier deliveries of the event by this source, of which `failures` have failed.
         holder: Returns the task or thread that has read the event, or has entered it.
         is_entered: Whether a `with` block has taken charge of the event.
+        is_left: Whether its loop has ended without finishing the event, or the program has dropped it.
         is_unread: Whether an interrupted read has kept the event from the program.
         was_refused: Whether the reader has had an error for reading past the event.
         late_uses: Set when a loop has acknowledged the event. The loop raises once this list has an entry.
@@ -82,7 +83,7 @@ class Delivery:
     """
 
     repeats = failures = 0
-    is_entered = is_unread = is_copy = was_refused = False
+    is_entered = is_left = is_unread = is_copy = was_refused = False
     confirming: Submissions | None = None
     submissions: tuple[Submissions, ...] = ()
     holder: "weakref.ref[Any] | None" = None
@@ -142,6 +143,7 @@ class Delivery:
 
     def leave(self) -> None:
         """Give an untouched event back soon, unless the program still enters or marks it. Finalizers call this."""
+        self.is_left = True
         for source in self._sources[:]:
             source._on_left(self)
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from fdn.errors import Error
 from fdn.messages.retries_argument import retries_of, retry_pause_s
-from fdn.receiving.delivery import Delivery, Outcome
+from fdn.receiving.delivery import Delivery, DeliveryInterrupted, Outcome
 
 if TYPE_CHECKING:
     from fdn.receiving.consumer import Consumer
@@ -144,6 +144,8 @@ class EventSource(Generic[E_co]):
             elif len(self._returned_once) >= HELD_MAX:
                 self._returned_once.clear()
             self._returned_once.add(delivery.number)
+        if outcome is Outcome.RETURNED and delivery.is_left:  # only a stream's leader can count across processes
+            error = DeliveryInterrupted(is_crash=True)
         failures = delivery.failures + (outcome is Outcome.FAILED)
         if outcome is Outcome.HANDLED or not self._repeats_itself or failures > retries_of(self._retries, True):
             self._report(token, outcome, error)

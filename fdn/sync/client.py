@@ -24,6 +24,7 @@ from fdn.client.scopes import enter, meta_of, within_deadline
 from fdn.client.serving import ClientJob, own_service_var
 from fdn.errors import ConfigError
 from fdn.parts import resolve
+from fdn.receiving.cursor import fail_left
 from fdn.receiving.on_threads import run_at_once
 from fdn.runner.thread_pool import WorkerThreads
 from fdn.scopes.interruptions import cannot_wait
@@ -128,7 +129,8 @@ class Client(BlockingDriver, BlockingClientVerbs):
         self.connect()
         return self
 
-    def __exit__(self, *exception: object) -> None:
+    def __exit__(self, kind: object = None, error: object = None, traceback: object = None) -> None:
+        fail_left(error)
         self.close()
 
     def connect(self, *, wait: Duration = 0.0) -> None:

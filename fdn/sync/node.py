@@ -38,7 +38,7 @@ from fdn.handlers.thread_construction import blocks_loop
 from fdn.messages.payloads import encode_value, wire_size
 from fdn.messages.retries_argument import valid_retries
 from fdn.parts import resolve
-from fdn.receiving.cursor import holds_event
+from fdn.receiving.cursor import fail_left, holds_event
 from fdn.registry.check import CheckSpec
 from fdn.runner.slot_lending import holding_var, wait_in_slices
 from fdn.runtime.diagnostics.call_site import call_site
@@ -168,7 +168,8 @@ class Node(BlockingNodeVerbs):
         self.start()
         return self
 
-    def __exit__(self, *exception: object) -> None:
+    def __exit__(self, kind: object = None, error: object = None, traceback: object = None) -> None:
+        fail_left(error)
         self.stop()
 
     # -- life cycle

@@ -495,7 +495,8 @@ class DurableSubscription(OnLoop[DurableEvent[T]]):
     def _report(self, token: _Started, outcome: Outcome, error: BaseException | None) -> None:
         self.handled += outcome is Outcome.HANDLED
         self.failed += outcome is Outcome.FAILED
-        self._call(self._end, token, _KINDS[outcome], error if outcome is Outcome.FAILED else None)
+        kind = error.kind if outcome is Outcome.RETURNED and type(error) is DeliveryInterrupted else _KINDS[outcome]
+        self._call(self._end, token, kind, error if outcome is Outcome.FAILED else None)
 
     def _on_failed(self, subject: str, error: BaseException) -> None:
         self.failed += 1

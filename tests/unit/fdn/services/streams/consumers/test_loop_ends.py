@@ -263,3 +263,26 @@ async def test_a_threads_mark_counts_before_the_loop_has_run_again(fails, then):
                     events.mark_handled()
                     break
         assert (events.failed, events.handled) == (fails, (not fails) + (then != "leaves"))
+
+
+@pytest.mark.parametrize(("is_caught", "runs"), [(False, 2), (True, 5)])
+@pytest.mark.parametrize("side", ["node", "client"])
+@virtual
+async def test_an_event_that_ends_each_run_of_its_program_becomes_a_dead_letter(side, is_caught, runs):
+    async with ordering() as cluster:
+        await publish_keyed(cluster[0], 2)
+        seen = []
+
+        async def program():
+            owner = await cluster.start(f"worker{len(seen)}", stateless=True) if side == "node" else cluster.client()
+            async with contextlib.AsyncExitStack() as stack:
+                stack.push_async_exit(owner)
+                with contextlib.suppress(*[ValueError] * is_caught):
+                    async for event in await owner.subscribe("orders.>", durable="g", retries=1):
+                        seen.append(event.payload)
+                        raise ValueError
+
+        for _ in range(runs + 1):
+            await asyncio.gather(program(), return_exceptions=True)
+        assert seen == [0] * runs + [1]
+        assert await group(cluster[0], "dead") == [1]
