@@ -17,7 +17,7 @@ from fdn.client.awaitables import resolved, start_task
 from fdn.client.bodies import Body, Decode, plain
 from fdn.client.client_operations import ClientOperations, Steps
 from fdn.client.client_reference import ClientReference
-from fdn.client.client_stops import ClientStops
+from fdn.client.client_stops import DRAIN_S, ClientStops
 from fdn.client.codec import Encoded, Meta
 from fdn.client.connection import Phase
 from fdn.client.core import Core
@@ -259,7 +259,7 @@ class Driver:
         if readers := [it for it in subscriptions if not it._has_handler]:
             from fdn.receiving.cursor import finish_readers
 
-            await finish_readers(*readers)
+            await finish_readers(*readers, work_s=DRAIN_S)
         durables = {it for it in self._durable_subscriptions.copy() if it._has_handler}
         for subscription in durables:
             self._in_background(functools.partial(_drain_durable, subscription))

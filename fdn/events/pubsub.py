@@ -544,8 +544,9 @@ class Events:
             await subscription.wait_idle()
 
     async def finish_readers(self) -> None:
-        """Wait briefly until the iterators of consumer groups hold no at-least-once event."""
-        await finish_readers(*(it for it in self._local if it.queue and not it._has_handler), stops=False)
+        """Wait until the iterators of consumer groups hold no at-least-once event. The caller limits the time."""
+        readers = [it for it in self._local if it.queue and not it._has_handler]
+        await finish_readers(*readers, stops=False, work_s=float("inf"))
 
     async def close(self) -> None:
         """End every subscription, and cancel the handlers. Iterators can still read their queued events."""

@@ -5,6 +5,7 @@ subscription's marks find the caller's event, and a helper that has inherited th
 """
 
 import math
+import threading
 import weakref
 from collections.abc import Coroutine
 from contextvars import ContextVar
@@ -32,7 +33,7 @@ __all__ = (
 )
 
 T = TypeVar("T")
-_FINISH_S: Final = 5.0  # how long a close waits for other readers, which may be idle; half of a node's default drain
+_FINISH_S: Final = 5.0  # how long a close waits for readers that may be idle; half of a node's default drain
 _FINISH_POLL_S: Final = 0.005
 
 
@@ -55,6 +56,7 @@ class _Request:
         self.submissions = Submissions()
         for delivery in deliveries:
             delivery.holder = self.reader
+            delivery.is_in_work = self.is_of_loop
             delivery.submissions = (self.submissions,)
 
     def untouched(self) -> list[Delivery]:
@@ -202,6 +204,8 @@ def return_own(front: EventSource[Any], error: BaseException | None = None) -> N
     request, runner = _last_request(front), current_runner()
     if request is not None:
         request.return_unread()
+        for delivery in request.deliveries:
+            delivery.is_in_work = False  # its block may be waiting for this close
     own = [it for it in front._source._held() if it.holder is not None and it.holder() is runner]
     for delivery in own + ([] if request is None else request.untouched()):
         delivery.settle(Outcome.RETURNED if error is None else outcome_of(error), error)
@@ -236,23 +240,33 @@ def holds_event() -> bool:
     return any(it.token is not None for it in _own_deliveries())
 
 
-async def finish_readers(*fronts: EventSource[Any], stops: bool = True) -> None:
-    """Give other tasks and threads a short time to finish their events, so that no group repeats finished work.
+async def finish_readers(*fronts: EventSource[Any], stops: bool = True, work_s: float = 0.0) -> None:
+    """Give other tasks and threads time to finish their events, so that no group repeats finished work.
 
     Args:
         stops: Whether their loops end meanwhile.
+        work_s: The time that a handler would get. A running loop body or `with` block gets it too.
     """
     own, runner = set(_own_deliveries()), current_runner()
-    deadlines = [front._clock() + _FINISH_S for front in fronts]
+    starts = [front._clock() for front in fronts]
     for front in fronts if stops else ():
         front._source._is_stopping = True
-    for front, until in zip(fronts, deadlines, strict=True):
-        while front._clock() < until:
+    for front, began in zip(fronts, starts, strict=True):
+        while True:
             others = set(front._source._held()) - own - {it for it in front._source._left[:] if it.is_untouched}
+            others = {it for it in others if it.holder is None or it.holder() is not runner}
             is_confirming = any(it.confirming is not None for it in front._source._held())
-            if not is_confirming and all(it.holder is not None and it.holder() is runner for it in others):
+            limit_s = max(_FINISH_S, work_s if any(map(_is_running, others)) else 0.0)
+            if not (others or is_confirming) or front._clock() >= began + limit_s:
                 break
             await front._sleep(_FINISH_POLL_S)
+
+
+def _is_running(delivery: Delivery) -> bool:
+    """Return whether a live task or thread works on the event."""
+    if not delivery.is_in_work or delivery.holder is None or (holder := delivery.holder()) is None:
+        return False
+    return bool(holder.is_alive() if isinstance(holder, threading.Thread) else not holder.done())
 
 
 def valid_batch(size: int, within: Duration) -> float:

@@ -72,6 +72,7 @@ class Delivery:
         repeats: The earlier deliveries of the event by this source, of which `failures` have failed.
         holder: Returns the task or thread that has read the event, or has entered it.
         is_entered: Whether a `with` block has taken charge of the event.
+        is_in_work: Whether a loop's body or a `with` block runs for the event, and is not itself the closing code.
         is_left: Whether its loop has ended without finishing the event, or the program has dropped it.
         is_unread: Whether an interrupted read has kept the event from the program.
         was_refused: Whether the reader has had an error for reading past the event.
@@ -83,7 +84,7 @@ class Delivery:
     """
 
     repeats = failures = 0
-    is_entered = is_left = is_unread = is_copy = was_refused = False
+    is_entered = is_in_work = is_left = is_unread = is_copy = was_refused = False
     confirming: Submissions | None = None
     submissions: tuple[Submissions, ...] = ()
     holder: "weakref.ref[Any] | None" = None
@@ -143,7 +144,7 @@ class Delivery:
 
     def leave(self) -> None:
         """Give an untouched event back soon, unless the program still enters or marks it. Finalizers call this."""
-        self.is_left = True
+        self.is_left, self.is_in_work = True, False
         for source in self._sources[:]:
             source._on_left(self)
 
@@ -194,7 +195,7 @@ class Marks:
             for delivery in self._deliveries:
                 delivery.submissions += block
         for delivery in self._deliveries:
-            delivery.is_entered = True
+            delivery.is_entered = delivery.is_in_work = True
             delivery.holder = weakref.ref(current_runner())
             delivery.note_use()
         return self

@@ -17,6 +17,7 @@ from typing import Any, Self, TypeVar
 from fdn.client import client as asyncio_client
 from fdn.client.awaitables import resolved
 from fdn.client.client_operations import Steps
+from fdn.client.client_stops import DRAIN_S
 from fdn.client.receivers import closed_meanwhile
 from fdn.client.services import BLOCKING_CONCURRENCY
 from fdn.client.serving import ClientJob, ServedName, own_service_var
@@ -100,9 +101,10 @@ class LoopClient(Client):
             start_daemon("fdn-client-close", self.close)
             return
         self._deferred.wait_all(self)
-        run_at_once(lambda: finish_readers(*(it for it in self._group_readers.copy() if not it._has_handler)))
+        groups = (*self._group_readers.copy(), *self._durable_subscriptions.copy())
+        run_at_once(lambda: finish_readers(*(it for it in groups if not it._has_handler), work_s=DRAIN_S))
         for subscription in list(self._durable_subscriptions):
-            subscription.close()
+            (subscription.close if subscription._has_handler else subscription._abort)()
         with contextlib.suppress(Error):  # another thread has closed the client first
             self._do(self._inner.close)
         # A handler's close goes on in the background, and needs the loop.

@@ -73,8 +73,8 @@ class BlockingDurableSubscription(OnThreads[DurableEvent[T]]):
     def close(self) -> None:
         """Let the running handler finish, and give all other events back. Repeated calls are harmless.
 
-        Other threads get 5 s to finish the events that they hold. So does a thread that a signal handler has
-        interrupted: the signal handler's call only begins the close.
+        Another thread's loop body or `with event:` counts as a handler. Any other holder of an event gets 5 s.
+        A signal handler's call only begins the close, so that the interrupted thread can finish its event.
         """
         subscription = self._subscription
         if self._pid != os.getpid():

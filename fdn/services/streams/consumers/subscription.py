@@ -15,8 +15,8 @@ A subscription is in one of four states:
 - Waiting: it has no feed, and `_join_forever` retries. A task that iterates or is in `wait_closed` turns a `_refusal`
   into the subscription's `error`.
 - Running: it has a feed. `_pause` suspends it without leaving the group.
-- Closing: `close` or an error has set `_closing`. No event begins, and running handlers finish. So do the readers
-  that do not wait for the end themselves, within 5 s.
+- Closing: `close` or an error has set `_closing`. No event begins, and running handlers finish. So do loop bodies
+  and `with` blocks that do not wait for the end themselves. Other readers get 5 s.
 - Ended: `_ended` is set, after the feeds have left their groups or `_leave_s` has passed.
 
 When a feed fails, `_read` decides. After a deleted stream, it drops the feed and joins again. After a removed group, it
@@ -176,7 +176,7 @@ class DurableSubscription(OnLoop[DurableEvent[T]]):
     async def close(self) -> None:
         """Let running handlers finish, and give all other events back to the group. Repeated calls are harmless.
 
-        Other tasks and threads get 5 s to finish the events that they hold.
+        Another reader's loop body or `with event:` counts as a handler. Any other holder of an event gets 5 s.
         """
         self._is_noticed = True
         self._stop()
@@ -282,7 +282,7 @@ class DurableSubscription(OnLoop[DurableEvent[T]]):
         try:
             await asyncio.gather(*self._workers, return_exceptions=True)
             if self.error is None:  # so that no other consumer overtakes the readers
-                await finish_readers(self, stops=False)
+                await finish_readers(self, stops=False, work_s=math.inf)
             self._shut()
             self._posted.flush()
             await cancel_all(*self._tasks)

@@ -264,7 +264,7 @@ async def test_a_close_lets_another_task_finish_its_batch(side, kind, closed):
             async for batch in events.batches(5):
                 with batch:
                     has_begun.set()
-                    await asyncio.sleep(3)
+                    await asyncio.sleep(3 if (kind, closed) == ("queue", "subscription") else 8)
 
         writer = asyncio.create_task(write())
         await cluster[0].publish(kind, 1, delivery="at_least_once")

@@ -58,7 +58,7 @@ async def test_a_drain_lets_the_loop_of_another_task_finish_its_event(closer, ma
                     events.mark_handled()
 
         await publish_keyed(cluster[0], 2)
-        first = asyncio.create_task(write(leaving, 3))
+        first = asyncio.create_task(write(leaving, 8))
         await cluster.advance(0.5)
         async with await cluster[0].subscribe("orders.>", durable="g") as staying:
             second = asyncio.create_task(write(staying, 0))
