@@ -32,6 +32,7 @@ from fdn.events.handler_options import (
     has_annotations,
     limited_handler,
 )
+from fdn.handlers.draining import DrainReport, DrainStage
 from fdn.handlers.injection import inject
 from fdn.handlers.pool_options import subscription_pool_limits
 from fdn.handlers.thread_construction import blocks_loop
@@ -123,7 +124,8 @@ class Node(BlockingNodeVerbs):
 
     `def` handlers run on the node's loop, and must not block. Plain functions passed to `serve` and `subscribe` run on
     threads. Ctrl-C cancels a waiting call. `publish`, `cast` and `close` also work in a signal handler, a logging
-    handler, a finalizer and `atexit`.
+    handler, a finalizer and `atexit`. In a signal handler that has interrupted the work on an event or a queue item,
+    `drain` only begins.
 
     A function on a thread or in a worker process gets its node in this form through a parameter with this annotation.
 
@@ -203,7 +205,7 @@ class Node(BlockingNodeVerbs):
             return
         self._check_thread()
         if is_in_signal_handler() and (holds_event() or self._has_item()):
-            self._begin_stop(self._loop)
+            self._begin(self._node.stop, self._loop)
             return
         try:
             self._deferred.wait_all(self)
@@ -227,10 +229,10 @@ class Node(BlockingNodeVerbs):
             return consumers is not None and bool(self._do(lambda: resolved(consumers.is_held_by(thread))))
         return False
 
-    def _begin_stop(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Begin to stop, and wait only for the queued messages, because a signal handler may end the process next."""
+    def _begin(self, end: Callable[[], Coroutine[Any, Any, Any]], loop: asyncio.AbstractEventLoop) -> None:
+        """Begin to stop or drain. Wait only for the queued messages, as a signal handler may end the process next."""
         self._deferred.wait_all(self)
-        contextvars.Context().run(LoopCall(self._node.stop).start, loop)  # the stop is not the reader's own
+        contextvars.Context().run(LoopCall(end).start, loop)  # the end is not the reader's own
         with contextlib.suppress(Error, TimeoutError):
             self._do(self._node._remaining.flush_sends, self.settings.stop_timeout_s)
 
@@ -531,7 +533,10 @@ class Node(BlockingNodeVerbs):
         if name in _ONE_WAY_KINDS:
             return self._send(name, method, *arguments, **options)
         if name in ("flush", "drain"):
-            self._check()
+            loop = self._check()
+            if name == "drain" and is_in_signal_handler() and (holds_event() or self._has_item()):
+                self._begin(self._node.drain, loop)
+                return DrainReport((DrainStage("events", 1, 1, 0.0),))  # the interrupted work is unfinished
             self._deferred.wait_all(self)
         if "items" in options:
             options["items"] = self._items(options["items"])

@@ -440,18 +440,23 @@ def test_only_the_reader_or_the_event_itself_acknowledges(threads):
     assert next(threads).payload == 1
 
 
-@pytest.mark.parametrize("closed", ["subscription", "owner"])
-@SIDES
+@pytest.mark.parametrize(
+    ("side", "closed"), [*itertools.product(["node", "client"], ["subscription", "owner"]), ("node", "drain")]
+)
 @KINDS
 def test_a_signal_handlers_close_lets_the_interrupted_loop_finish_its_event(blocking, side, kind, closed):
     node, subject = blocking["node"], f"{kind}.{next(_names)}"
     owner = fdn.sync.Node(join=[node.endpoint], stateless=True) if side == "node" else fdn.sync.Client(node.endpoint)
     with owner, owner.subscribe(subject, **{kind: subject}) as events:
-        former = signal.signal(signal.SIGUSR1, lambda *_: (events if closed == "subscription" else owner).close())
+        end = {"subscription": events.close, "owner": owner.close, "drain": owner.drain}[closed]
+        former = signal.signal(signal.SIGUSR1, lambda *_: end())
         try:
             node.publish(subject, "finished", delivery="at_least_once")
             for _ in events:
                 signal.raise_signal(signal.SIGUSR1)
+                if (kind, closed) == ("queue", "drain"):  # a drain ends no live subscription
+                    events.mark_handled()
+                    break
         finally:
             signal.signal(signal.SIGUSR1, former)
     with node.subscribe(subject, **{kind: subject}) as successor:
