@@ -94,7 +94,7 @@ def quiet_days(days: float, seed: int = 0, *, disturb: Callable[[float], float] 
     surges, batches = _Episodes(rng, 1, (600, 3600), (0.5, 2)), _Episodes(rng, 1, (1800, 3600), (0.03, 0.07))
     errors, blips = _Episodes(rng, 2, (60, 900), (0.01, 0.04)), _Episodes(rng, 2, (2, 10), (0.2, 1.0))
     bumps, bursts = _Episodes(rng, 3, (60, 1200), (1, 3)), _Episodes(rng, 6, (10, 60), (5, 60))
-    group, told, now, lag, step_s = GroupWatch(0), collections.Counter[str](), 0.0, 0.0, float(_CALM_STEP_S)
+    group, told, now, lag, step_s = GroupWatch(0, (0, 0)), collections.Counter[str](), 0.0, 0.0, float(_CALM_STEP_S)
     while (now := now + step_s) <= days * _DAY_S:
         rate = 100 * (1.2 + math.sin(2 * math.pi * now / _DAY_S)) * (1 + surges.at(now))
         share = min(1.0, 0.002 + errors.at(now) + blips.at(now) + disturb(now))

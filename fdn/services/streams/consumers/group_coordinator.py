@@ -97,6 +97,7 @@ class GroupCoordinator:
         # the waiting pull of each consumer, the longest wait first
         self._waiting: dict[str, tuple[PullEvents, asyncio.Future[_Runs]]] = {}
         self._saved_cursor = self.position.cursor
+        self.expired_at_start = self._loop.time(), self.position.expired
         self._oldest = 0  # no unacknowledged event of the log has a lower sequence number
         self._has_seen_field = False  # whether any event has had the field `ordered_by`
         self._warned_at: dict[str, float] = {}

@@ -19,11 +19,17 @@ _NEW_S: Final = 60.0  # how long a dead letter or an expired event counts as new
 
 
 class GroupWatch:
-    """Samples the counters of one group during one leadership. `began` is the loop time at which that started."""
+    """Samples the counters of one group during one leadership.
 
-    def __init__(self, began: float) -> None:
+    Args:
+        began: The loop time at which the leadership started.
+        expired: A loop time before the first sample, and the group's count of expired events at that time.
+    """
+
+    def __init__(self, began: float, expired: tuple[float, int]) -> None:
         self._began = began
         self._lag, self._dead, self._expired = Backlog(), Samples(_NEW_S), Samples(_NEW_S)
+        self._expired.add(*expired)
 
     def problems(
         self, row: Mapping[str, Any], dead: Sequence[int], letter: Callable[[int], DeadLetter], now: float, wall: float
@@ -63,26 +69,27 @@ class GroupWatch:
         }
         numbers = {"lag_events": lag, "lag_s": round(lag_s, 1)}
         reason = f"its oldest unfinished event is {rough_duration(lag_s)} old"
+        expired, expired_s = self._expired.rise(_NEW_S)
+        loss = ""
+        if expired > 0:
+            loss = f", and lost up to {expired:,.0f} to retention in the last {rough_duration(expired_s)}"
+            numbers |= {"expired_events": expired, "window_s": round(expired_s, 1)}
         if not row["consumers"]:
-            if lag and min(lag_s, now - self._began) >= _UNSERVED_S:
+            if loss or (lag and min(lag_s, now - self._began) >= _UNSERVED_S):
                 yield Problem(
                     kind="group_without_consumer",
-                    sentence=f"{_named(row)} has no consumer, and is {counted(lag, 'event')} behind",
+                    sentence=f"{_named(row)} has no consumer, and is {counted(lag, 'event')} behind{loss}",
                     reason=f"{reason}; start a consumer, or remove the group with `fdn stream consumer rm`",
                     numbers=numbers,
-                    hold_s=_UNSERVED_HOLD_S,
+                    hold_s=0.0 if loss else _UNSERVED_HOLD_S,
                     **shared,
                 )
             return
         is_late = lag_s >= _BEHIND_S and lag > row["running"] + row["retrying"]
-        expired, expired_s = self._expired.rise(_NEW_S)
         if growth is None and not (is_late or expired > 0):
             return
-        sentence = f"{_named(row)} is {counted(lag, 'event')} behind"
-        if expired > 0:
-            sentence += f", and lost up to {expired:,.0f} to retention in the last {rough_duration(expired_s)}"
-            numbers |= {"expired_events": expired, "window_s": round(expired_s, 1)}
-        elif growth is not None:
+        sentence = f"{_named(row)} is {counted(lag, 'event')} behind{loss}"
+        if growth is not None and not loss:
             sentence += f", {growth.items:,} more than {rough_duration(growth.span_s)} ago"
             numbers |= {"growth_events": growth.items, "window_s": round(growth.span_s, 1)}
         is_stuck = lag_s >= _STUCK_S and self._lag.rise(_STUCK_S / 2)[0] >= 0

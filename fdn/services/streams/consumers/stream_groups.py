@@ -77,7 +77,7 @@ class StreamGroups:
         """Sample each group's counters, and yield its current problems."""
         now, wall = self._kernel.loop.time(), self._kernel.wall()
         self._watches = {
-            coordinator: self._watches.get(coordinator) or GroupWatch(self._began)
+            coordinator: self._watches.get(coordinator) or GroupWatch(self._began, coordinator.expired_at_start)
             for coordinator in self.coordinators.values()
         }
         for coordinator, watch in self._watches.items():

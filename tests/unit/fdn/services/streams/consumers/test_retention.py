@@ -53,3 +53,17 @@ async def test_a_stopped_group_is_not_charged_with_the_events_of_other_subjects(
         await node.subscribe("orders.new", collect(seen), durable="billing")
         await cluster.advance(1)
         assert seen == [1, 2]
+
+
+@pytest.mark.parametrize("returns", [False, True])
+@virtual
+async def test_a_loss_to_retention_without_a_consumer_is_a_problem(returns):
+    async with ordering(events_max=2) as cluster:
+        node = cluster[0]
+        await (await node.subscribe("orders.new", durable="billing")).close()
+        for number in range(10):
+            await node.publish("orders.new", number)
+        if returns:
+            await node.subscribe("orders.new", collect([]), durable="billing")
+        await cluster.advance(15)
+        assert [it.numbers.get("expired_events") for it in await node.problems.ls() if "group" in it.kind] == [8]
