@@ -76,7 +76,8 @@ class GroupPosition(msgspec.Struct):
     passed: list[PassedRange] = []
 
 
-# a stored shard: the loop time at which it was saved, and its events
+# A stored shard: the time of its save, and its events, whose `due_at` counts from that time. The time is the negated
+# wall time. 0.6.0 stores its loop time, which is never negative, and reads only the difference.
 _SHARD: Final = msgspec.msgpack.Decoder(tuple[float, list[UnackedEvent]])
 
 
@@ -88,7 +89,7 @@ class DurableGroup:
         size: The bytes of the unacknowledged events.
     """
 
-    def __init__(self, position: GroupPosition, shards: Iterable[bytes], now: float) -> None:
+    def __init__(self, position: GroupPosition, shards: Iterable[bytes], now: float, wall: float = 0.0) -> None:
         self.position = position
         self.unacked: dict[int, UnackedEvent] = {}
         self.size = 0
@@ -102,20 +103,22 @@ class DurableGroup:
         self._changed: set[int] = set()  # the numbers of the shards that must be saved
         for shard in shards:
             saved_at, events = _SHARD.decode(shard)
+            passed_s = max(0.0, wall + saved_at) if saved_at < 0 else 0.0
             for event in events:
                 if event.due_at is not None:
-                    event.due_at += now - saved_at  # each leader has its own clock
+                    event.due_at += now - saved_at - passed_s  # each leader has its own clock
                 self.admit(event)
         self._changed.clear()
 
-    def changed_shards(self, now: float) -> dict[int, bytes | None]:
+    def changed_shards(self, now: float, wall: float = 0.0) -> dict[int, bytes | None]:
         """Encode the shards of `unacked` that have changed since the last call. An empty shard is None."""
         changed, self._changed, shards = self._changed, set(), dict[int, bytes | None]()
         for shard in changed:
-            events = list(
-                filter(None, map(self.unacked.get, range(shard * _SHARD_EVENTS, (shard + 1) * _SHARD_EVENTS)))
-            )
-            shards[shard] = msgspec.msgpack.encode((now, events)) if events else None
+            events = [
+                it if it.due_at is None else msgspec.structs.replace(it, due_at=it.due_at - now - wall)
+                for it in filter(None, map(self.unacked.get, range(shard * _SHARD_EVENTS, (shard + 1) * _SHARD_EVENTS)))
+            ]
+            shards[shard] = msgspec.msgpack.encode((-wall, events)) if events else None
         return shards
 
     @property

@@ -583,7 +583,7 @@ class GroupCoordinator:
         self._check_open()
         self._follow_tail()
         self._saved_cursor = self.position.cursor
-        return self._store.save(self.name, self.group, self._loop.time())
+        return self._store.save(self.name, self.group, self._loop.time(), self._kernel.wall())
 
     def _check_open(self) -> None:
         if self._is_removed:

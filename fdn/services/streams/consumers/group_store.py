@@ -41,23 +41,23 @@ class GroupStore:
         removed = leader.state.get(_REMOVED_KEY)
         self.removed = msgspec.msgpack.decode(removed, type=list[str]) if removed else []
 
-    def restore(self, now: float) -> dict[str, DurableGroup]:
+    def restore(self, now: float, wall: float) -> dict[str, DurableGroup]:
         """Return the stored groups by name."""
         return {
             name: DurableGroup(
-                msgspec.msgpack.decode(table[0], type=GroupPosition), self._tables["unacked", name].values(), now
+                msgspec.msgpack.decode(table[0], type=GroupPosition), self._tables["unacked", name].values(), now, wall
             )
             for (kind, name), table in list(self._tables.items())
             if kind == "group"
         }
 
-    def save(self, name: str, group: DurableGroup, now: float) -> "asyncio.Future[None]":
+    def save(self, name: str, group: DurableGroup, now: float, wall: float) -> "asyncio.Future[None]":
         """Write a group's changes and dead letters atomically.
 
         The future completes when a majority has them on disk.
         """
         self._put("group", name, 0, _encode(group.position))
-        for number, shard in group.changed_shards(now).items():
+        for number, shard in group.changed_shards(now, wall).items():
             self._put("unacked", name, number, shard)
         return self._write()
 

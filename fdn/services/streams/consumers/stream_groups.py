@@ -59,7 +59,7 @@ class StreamGroups:
         self._leader, self._kernel = leader, kernel
         self._settings = kernel.settings.section("consumers")
         self._store = store = GroupStore(leader, self._settings.dead_bytes_max)
-        groups = store.restore(kernel.loop.time())
+        groups = store.restore(kernel.loop.time(), kernel.wall())
         self._tail = tail = StreamTail(kernel.loop, leader.last)
         self.coordinators = {
             name: GroupCoordinator(name, group, leader, store, tail, kernel) for name, group in groups.items()
