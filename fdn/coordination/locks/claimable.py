@@ -111,7 +111,8 @@ class Claimable(Handle):
         await self._end([getattr(hold, "_handle", hold)], error)  # a blocking caller passes its wrapper
 
     async def _end(self, holds: Sequence[Hold], error: BaseException | None) -> None:
-        was_held = all(hold.state is not LeaseState.EXPIRED for hold in holds)  # known without a majority, too
+        # Without a majority, the lease decides. But a late release may still finish a queue's item.
+        was_held = (self._KIND == "queue" and error is None) or all(it.state is not LeaseState.EXPIRED for it in holds)
         try:
             if not isinstance(error, NoQuorum):  # waiting for a reply would delay that error past the caller's deadline
                 was_held = all([await hold.release(done=error is None) for hold in holds])
