@@ -7,6 +7,9 @@ Acquiring and releasing a lock must not import msgspec, which would slow a scrip
 classes of consensus import them late.
 """
 
+import contextlib
+import weakref
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.client.client_ticket import ClientTicket
@@ -15,8 +18,9 @@ from fdn.client.session_lease import TTL_S, ClientLease, send_consensus_request
 from fdn.client.signals import Signal
 from fdn.client.write_sessions import WriteSessions, denial_of
 from fdn.coordination.locks.claim_ticket import CLAIM_REPLY_FIELDS, QUEUE_REPLY_FIELDS, ClaimSpec
-from fdn.coordination.locks.claims import ClaimService
-from fdn.errors import Denied
+from fdn.coordination.locks.claims import ClaimService, Hold
+from fdn.errors import Denied, Error
+from fdn.scopes.submissions import UNAWAITED, open_submissions
 
 if TYPE_CHECKING:
     from fdn.consensus.claims import PushItem, ResizeSemaphore
@@ -27,6 +31,7 @@ __all__ = ("ClientClaimService",)
 
 _PUSH_TTL_S: Final = 60.0  # the TTL of the session for pushes; short, because many scripts put one item and exit
 _LIMIT_S_MIN: Final = 0.1
+_DRAIN_POLL_S: Final = 0.02
 
 
 class ClientClaimService(ClaimService):
@@ -36,6 +41,12 @@ class ClientClaimService(ClaimService):
     outlives_close = False  # whether lease renewals go on after `close`, and so reopen the client
     port: ClientPort
     changed: Signal | None = None  # if set, it fires when any of this service's leases changes
+
+    def __init__(self, port: ClientPort) -> None:
+        super().__init__(port)
+        self._drains = 0
+        self._takers: dict[object, int] = {}  # `_drains` at the start of each loop's wait, by its task or thread
+        self._items = weakref.WeakSet[Hold]()
 
     async def send_request(
         self, verb: str, repetition: "RetrySafety", timeout: float | None = None, **fields: Any
@@ -63,6 +74,40 @@ class ClientClaimService(ClaimService):
 
     def closes(self) -> int:
         return self.port.client._operations.closes
+
+    def stops(self) -> int:
+        return self.closes() + self._drains
+
+    @contextlib.contextmanager
+    def taking(self) -> Iterator[None]:
+        self._takers[taker := self.port.client._sender_id()] = self._drains
+        try:
+            yield
+        finally:
+            self._takers.pop(taker, None)
+
+    def on_loop_body(self, items: Sequence[Hold]) -> None:
+        self._items.update(items)
+
+    def is_drained(self, taker: object) -> bool:
+        """Return whether a task or thread waits in a queue's loop that a drain has ended."""
+        return self._takers.get(taker, self._drains) != self._drains
+
+    async def end_loops(self) -> None:
+        """End the loops over job queues, and withdraw their waiting claims."""
+        self._drains += 1
+        client = self.port.client
+        for ticket in (hooks := client._operations.close_hooks).copy():
+            if isinstance(ticket, ClientTicket) and self.is_drained(ticket.taker) and (end := hooks.pop(ticket, None)):
+                with contextlib.suppress(Error):  # the loop's own withdrawal repeats it
+                    await client._await_steps(end())
+
+    async def wait_loop_bodies(self) -> None:
+        """Wait until the loops' items are released, except those of the caller's own body or block."""
+        own = set(open_submissions()) - {UNAWAITED}
+        awaited = [it._ticket for it in self._items.copy() if own.isdisjoint((it._block, *it._submissions))]
+        while not self.port.is_closed() and not all(it.is_released for it in awaited):
+            await self.port.sleep(_DRAIN_POLL_S)
 
     async def execute(self, operation: "PushItem | ResizeSemaphore", timeout: float | None = None) -> Any:
         from fdn.consensus.claims import PushItem

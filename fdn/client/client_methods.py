@@ -492,13 +492,17 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         """End all services, workers and subscriptions without loss. Return when their handlers have finished.
 
         Unlike `close`, it has no time limit. Iterators can still read their queued events, and the client can send.
-        A handler cannot wait for itself, so its call returns at once.
+        A handler cannot wait for itself, so its call returns at once. A loop over a job queue ends after its item.
         """
 
         async def drain_all() -> None:
+            if claims := vars(self).get("_claim_service"):
+                await claims.end_loops()
             for subscription in list(self._durable_subscriptions):
                 await resolved(subscription.drain())
             await self._await_steps(self._stops.drain_all())
+            if claims:
+                await claims.wait_loop_bodies()
 
         if self._is_in_handler():
             contextvars.Context().run(self._in_background, drain_all)

@@ -69,6 +69,7 @@ class ClientTicket(ClaimTicket):
         super().__init__(wanted, lease)
         self._service = service
         self._client = service.port.client
+        self.taker: object = None  # the task or thread that waits for a queue item
         self._limit_s = limit_s
         self._has_delay = has_delay
         # Takes the last word of an `fdn.line.*` request, its retry safety, and optionally a timeout.
@@ -82,6 +83,8 @@ class ClientTicket(ClaimTicket):
         limit_s = await ClaimCleanup.wait_for_pending(self._service.port, wanted, self._limit_s)
         if wanted.kind == "queue":  # `close` must withdraw the claim, so that no item goes to a closed client
             self.keep_back()
+            if self._service.is_drained(self.taker):
+                raise Unreachable(f"this client was drained while it waited for {self.spec}", closed=True)
             # This `party` promises that the client confirms its item, so an unseen item loses no try.
             if not wanted.party and not wanted.value:
                 wanted = wanted._replace(party=CONFIRMS_ITEMS)
@@ -111,6 +114,7 @@ class ClientTicket(ClaimTicket):
 
     def hand_over(self, hold: object) -> bool:
         self._client._operations.close_hooks.pop(self, None)
+        self.taker = None  # a finished task's result must not keep its item alive
         # Without a function, this only wakes the lease's waiters, such as `_wait_between_renewals`.
         self.lease.change()
         return not self._is_abandoned
@@ -119,7 +123,9 @@ class ClientTicket(ClaimTicket):
         self._client._operations.close_hooks.pop(self, None)
         if self._is_abandoned or (self.spec.kind == "queue" and self._service.is_ending()):
             self.lease.change(Lease.ended)  # only locally, because a request would reopen the client
-            if self._may_exist:
+            if self._may_exist and self._service.is_drained(self.taker) and not self._service.is_ending():
+                self._clean_up_later()
+            elif self._may_exist:
                 self._new_cleanup().register()
             raise Unreachable(f"this client was closed while it waited for {self.spec}", closed=True)
         if self.is_released:  # another task or thread has released it through a `ClientClaim`
@@ -187,6 +193,7 @@ class ClientTicket(ClaimTicket):
         return contextlib.nullcontext(self.lease.sleep)
 
     def keep_back(self) -> None:
+        self.taker = self._client._sender_id()
         self._client._operations.close_hooks[self] = self._abandon
 
     def note_worker(self) -> None:

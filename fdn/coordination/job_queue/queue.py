@@ -90,7 +90,7 @@ class Queue(Claimable):
         self._tries = valid_tries(tries)  # 0 is no limit
 
     def __aiter__(self) -> AsyncIterator[Hold]:
-        """Yield each item, and wait through idle times and outages. The iteration ends when the node drains.
+        """Yield each item, and wait through idle times and outages. The iteration ends with a drain.
 
         Only `async with item` or a release finishes an item. The loop's next step raises `BadRequest` if the program
         has begun neither. That error, and any other end of the loop, returns such an item to the queue.
@@ -112,10 +112,14 @@ class Queue(Claimable):
 
     async def _iterate(self, take: Callable[[int], Awaitable[_Taken | None]]) -> AsyncGenerator[_Taken]:
         service = self._claim_service
-        closes = service.closes()
-        while service.closes() == closes and (taken := await take(closes)) is not None:
-            holds = taken._holds if isinstance(taken, ItemBatch) else [taken]
+        closes = service.stops()
+        while service.stops() == closes:
+            with service.taking():
+                if (taken := await take(closes)) is None:
+                    return
+            holds: Sequence[Any] = taken._holds if isinstance(taken, ItemBatch) else [taken]
             body = begin_block()
+            service.on_loop_body(holds)
             for hold in holds:
                 hold._submissions = (body,)
             try:
@@ -169,8 +173,8 @@ class Queue(Claimable):
         return hold.attempt > 1 and 0 < self._tries <= hold.attempt
 
     def _is_ending(self, closes: int) -> bool:
-        """Return whether the node drains, or the client was closed since it counted `closes`."""
-        return self._claim_service.is_ending() or self._claim_service.closes() != closes
+        """Return whether the node drains, or the client was closed or drained since it counted `closes`."""
+        return self._claim_service.is_ending() or self._claim_service.stops() != closes
 
     def _holds_max(self) -> float:
         return math.inf

@@ -11,7 +11,7 @@ import abc
 import contextlib
 import contextvars
 import functools
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
 from fdn.coordination.locks.claim_ticket import ClaimSpec, ClaimTicket, lost_hold_error
@@ -365,6 +365,17 @@ class ClaimService(abc.ABC):
     def closes(self) -> int:
         """Return how often the client was closed. A closed client reopens at its next request, unlike a node."""
         return 0
+
+    def stops(self) -> int:
+        """Return how often the client was closed or drained. Each time ends its loops over job queues."""
+        return self.closes()
+
+    def taking(self) -> contextlib.AbstractContextManager[None]:
+        """Return a block in which a queue's loop waits for items. A client's drain ends that wait."""
+        return contextlib.nullcontext()
+
+    def on_loop_body(self, items: Sequence[Hold]) -> None:  # noqa: B027
+        """Note the items of a loop's body, for which a client's drain waits."""
 
     @abc.abstractmethod
     async def execute(self, operation: "PushItem | ResizeSemaphore", timeout: float | None = None) -> Any:
