@@ -19,6 +19,7 @@ To stay compatible, add a field only at the end of a struct, and give it a defau
 | `merged/ID NAME`, `merged-review/NAME STAMP ID` | the task into which a submission has merged; that row's timer |
 | `tie/NAME STAMP` | the number of submissions with this start time |
 | `schedule/NAME ID`, `last/NAME ID` | a `StoredSchedule`; the id of a deleted schedule's unfinished task |
+| `retried/NAME SCHEDULE ID` | a mark; the runs that are retried by hand, and wait for their schedule's last task |
 | `timer/NAME STAMP KIND SUBJECT` | none; the timers of expiries, cooldowns and stored schedules |
 | `late/NAME STAMP ID` | none; the stored schedules that wait for their last task |
 | `runner/NAME NODE` | the boot generation of a node that runs the tasks |

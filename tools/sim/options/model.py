@@ -87,6 +87,8 @@ class Task:
     paused_until: float = 0.0  # by `RetryAfter`
     has_begun: bool = False
     holds_key: bool = False
+    schedule: str = ""
+    is_queued: bool = False  # a retried run that waits for another run of its schedule
     retried_at: float = -math.inf  # by a retry of many
     given: dict[str, Any] = dataclasses.field(default_factory=dict)  # the first submission's own options
     declared: Declared = Declared()  # at that time
@@ -170,7 +172,8 @@ class Model:
                 elif task.state != "running":
                     if task.expires_at < math.inf:
                         yield task.expires_at, (1, task.number), self._end, (task, "cancelled")
-                    if task.state == "scheduled" and self._line(name, task.unique_key)[:1] in ([], [task]):
+                    is_first = not task.is_queued and self._line(name, task.unique_key)[:1] in ([], [task])
+                    if task.state == "scheduled" and is_first:
                         yield task.due_at, (2, task.place[1]), self._make_ready, (task,)
             for id, schedule in name.schedules.items():
                 if not schedule.is_held_up or name.last_runs[id].state in ENDED:
@@ -187,6 +190,7 @@ class Model:
             named_at = schedule.due_at if self.now < schedule.due_at + life_s else latest_at
             stored = self.submit(title, f"{id}@{int(named_at)}", schedule.call, scheduled_at=latest_at)
             task = last_runs[id] = self.names[title].tasks[stored]
+            task.schedule = id
             task.was_held_up = schedule.is_held_up or schedule.due_at < self.now
         elif (
             last.state != "waiting"
@@ -365,6 +369,10 @@ class Model:
         if task.state in ENDED:
             self.names[name].unfinished.append(task)
             task.expires_at = math.inf
+            if task.schedule:
+                last = self.names[name].last_runs.get(task.schedule, task)
+                task.is_queued = last.state not in ENDED
+                self.names[name].last_runs[task.schedule] = last if task.is_queued else task
         task.errors = 0
         task.paused_until = 0.0
         self._delay(task, self.now)
@@ -590,7 +598,7 @@ class Model:
     # --- changes of state
 
     def _line(self, name: _Name, unique_key: object) -> list[Task]:
-        return [it for it in name.unfinished if it.unique_key == unique_key] if unique_key else []
+        return [it for it in name.unfinished if it.unique_key == unique_key and not it.is_queued] if unique_key else []
 
     def _delay(self, task: Task, due_at: float) -> None:
         self._leave_queue(task)
@@ -622,5 +630,14 @@ class Model:
         self.names[task.name].unfinished.remove(task)
         task.state = state
         task.entered_at = self.now
-        task.holds_key = False
-        self._forget_ended_runs(self.names[task.name])
+        task.holds_key = task.is_queued = False
+        name = self.names[task.name]
+        queued = [it for it in name.unfinished if it.is_queued and it.schedule == task.schedule]
+        if queued and name.last_runs[task.schedule] is task:
+            oldest = name.last_runs[task.schedule] = min(queued, key=lambda it: it.number)
+            oldest.is_queued = False
+            name.unfinished.remove(oldest)
+            name.unfinished.append(oldest)
+            self._delay(oldest, self.now)
+            oldest.was_held_up = True
+        self._forget_ended_runs(name)

@@ -6,6 +6,9 @@ A name has at most one *declared* schedule, from `@app.task`, and any number of 
 The runs of one schedule never overlap: while its last task has begun and not ended, the schedule is *held up*. Missed
 runs are coalesced into one task. A task of the schedule that still waits for its first run also covers the runs that
 fall due meanwhile.
+
+A run that is retried by hand becomes its schedule's last task. While another is unfinished, it is *queued*: it has no
+due time, and no place in the queue of its unique key.
 """
 
 import dataclasses
@@ -20,7 +23,7 @@ from fdn.runtime.parts.trends import counted
 from fdn.services.tasks.arguments import have_equal_bytes
 from fdn.services.tasks.decisions.parked_tasks import has_unfit_arguments
 from fdn.services.tasks.decisions.task_store import SCHEDULE_TIMER, TaskStore
-from fdn.services.tasks.records import QueuePolicy, TaskRecord, stamp_of
+from fdn.services.tasks.records import SEPARATOR, QueuePolicy, TaskRecord, stamp_of
 from fdn.services.tasks.requests import ENDED, NewSchedule, NewTask
 from fdn.services.tasks.schedules import (
     CLOCK_AHEAD_S,
@@ -34,11 +37,12 @@ from fdn.services.tasks.schedules import (
 )
 from fdn.services.tasks.settings import TaskSettings
 
-__all__ = ("PeriodicScheduler", "StoredSchedule", "timing_of")
+__all__ = ("PeriodicScheduler", "StoredSchedule", "is_queued_run", "timing_of")
 
 # Kinds of rows, by schedule id: a `StoredSchedule`, and the id of a deleted schedule's unfinished task.
 _ROWS: Final = "schedule"
 _LAST: Final = "last"
+_QUEUED: Final = "retried"  # the kind of row of a queued run, by the ids of its schedule and of itself
 _FAILED_RUNS_MAX: Final = 8  # bounded, because they are in the name's row, which each change rewrites
 _LINE_GAP_S: Final = 60.0  # between two log lines of one name
 _LATE_S: Final = 60.0  # a shorter delay is routine for a frequent schedule, and gets no warning
@@ -65,6 +69,11 @@ class StoredSchedule(msgspec.Struct):
 def timing_of(schedule: NewSchedule) -> QueuePolicy:
     """Return a schedule's times in the form of a declared schedule."""
     return QueuePolicy(cron=schedule.cron, timezone=schedule.timezone, every_s=schedule.every_s)
+
+
+def is_queued_run(store: TaskStore, record: TaskRecord) -> bool:
+    """Return whether a retried run waits for another run of its schedule."""
+    return store.get_row(_QUEUED, record.schedule + SEPARATOR + record.id) is not None
 
 
 @dataclasses.dataclass(slots=True)
@@ -266,8 +275,9 @@ class PeriodicScheduler:
             self._store.log_lines.append((True, text))
 
     def make_up(self, schedule_id: str, now: float) -> None:
-        """Submit a task in place of a stored schedule's cancelled one, unless the next run is due."""
-        if (schedule := self.get(schedule_id)) is not None and schedule.due_at > now:
+        """Submit a task in place of a stored schedule's cancelled one, unless another run is due or unfinished."""
+        schedule = self.get(schedule_id)
+        if schedule is not None and schedule.due_at > now and self._has_ended(schedule.last_id):
             task = self._task_for(schedule.given, timing_of(schedule.given), now, now)
             while self._store.get(task.id) is not None:  # the cancelled task is of the same millisecond
                 task.id += "+"
@@ -295,16 +305,64 @@ class PeriodicScheduler:
         row = self._store.row
         return [run for key, run in row.failed_runs.items() if (self.get(key) if key else row.schedule_at)]
 
-    def on_end(self, record: TaskRecord, now: float) -> None:
-        """Resume the stored schedule that an ended task has held up, if there is one."""
-        if self._store.get_row(_LAST, record.schedule) == record.id.encode():
-            self._store.put_row(_LAST, record.schedule, None)
+    def is_run(self, record: TaskRecord) -> bool:
+        """Return whether a task is a run of any schedule. The declared schedule takes any task with such an id."""
+        return bool(record.schedule) or (bool(self._store.row.scheduled_id) and self._has_declared_id(record))
+
+    def on_retry(self, record: TaskRecord) -> None:
+        """Make an ended run its schedule's last task, or queue it. A leader of the last release knows no queue."""
+        if self._has_ended(last_id := self._last_id(record.schedule)):
+            self._set_last_id(record.schedule, record.id)
+        elif last_id != record.id and not record.holder and self._store.may_note():
+            self._store.put_row(_QUEUED, record.schedule + SEPARATOR + record.id, b"1")
+
+    def on_end(self, record: TaskRecord, now: float) -> list[TaskRecord]:
+        """Resume the schedule that an ended run has held up. Return the queued runs whose turn has come."""
+        store = self._store
+        if is_queued_run(store, record):
+            store.put_row(_QUEUED, record.schedule + SEPARATOR + record.id, None)
+            return []
+        if store.get_row(_LAST, record.schedule) == record.id.encode():
+            store.put_row(_LAST, record.schedule, None)
         if (schedule := self.get(record.schedule)) is not None and schedule.is_held_up:
             self._index(schedule, False)
             schedule.is_held_up = False
             if schedule.due_at > now + CLOCK_AHEAD_S:  # it was already due, even if the clock was ahead then
                 schedule.due_at = now
             self._index(schedule, True)
+        # A stored schedule with the name as its id may share its last task with the declared schedule.
+        schedule_ids = {record.schedule, "", store.name} if self._has_declared_id(record) else {record.schedule}
+        return [it for it in map(self._dequeue, sorted(schedule_ids)) if it is not None]
+
+    def _dequeue(self, schedule_id: str) -> TaskRecord | None:
+        """Make a schedule's oldest queued run its last task, if that place is free. Return that run."""
+        prefix = schedule_id + SEPARATOR
+        first = "".join(self._store.row_ids(_QUEUED, prefix, 1))
+        if not first.startswith(prefix) or not self._has_ended(self._last_id(schedule_id)):
+            return None
+        self._store.put_row(_QUEUED, first, None)
+        self._set_last_id(schedule_id, task_id := first.removeprefix(prefix))
+        return self._store.get(task_id)
+
+    def _has_declared_id(self, record: TaskRecord) -> bool:
+        return record.id.startswith(f"{self._store.name}@")
+
+    def _last_id(self, schedule_id: str) -> str:
+        """Return the id of the last task of a stored or deleted schedule, or of the declared one for an empty id."""
+        if not schedule_id:
+            return self._store.row.scheduled_id
+        schedule = self.get(schedule_id)
+        return schedule.last_id if schedule else (self._store.get_row(_LAST, schedule_id) or b"").decode()
+
+    def _set_last_id(self, schedule_id: str, task_id: str) -> None:
+        if not schedule_id:
+            self._store.row.scheduled_id = task_id
+            self._store.is_changed = True
+        elif (schedule := self.get(schedule_id)) is not None:
+            schedule.last_id = task_id
+            self._store.put_row(_ROWS, schedule_id, msgspec.msgpack.encode(schedule))
+        else:
+            self._store.put_row(_LAST, schedule_id, task_id.encode())
 
     def _advance(self, timing: QueuePolicy, due_at: float, task_id: str, now: float, *, is_new: bool) -> float:
         """Return a schedule's next due time, and report the runs from `due_at` on that get no task of their own.

@@ -8,7 +8,7 @@ A task is `scheduled` until it is due, `waiting` until it is granted to a node, 
 
 - A suspended workflow waits for its next timer, or for `WorkflowLifecycle.wake`.
 - A *parked* task waits for other code, or for an operator.
-- A task that is not the first of its unique key waits for the end of its predecessor.
+- A task that is not the first of its unique key or of its schedule waits for the end of its predecessor.
 
 A *grant* writes the node (the *holder*) and a fencing token into the task's record. There is no lease: the task stays
 with its holder until the holder reports, dies, or shows by its next pull that it never received the grant.
@@ -34,7 +34,7 @@ from fdn.services.tasks.decisions.crashes import SUSPECT_FROM_STRIKES, count_cra
 from fdn.services.tasks.decisions.declared_names import name_early_work
 from fdn.services.tasks.decisions.false_deaths import HolderGracePeriods, record_lapsed_run, refute_death
 from fdn.services.tasks.decisions.merged_ids import MergedIds
-from fdn.services.tasks.decisions.periodic_scheduler import PeriodicScheduler
+from fdn.services.tasks.decisions.periodic_scheduler import PeriodicScheduler, is_queued_run
 from fdn.services.tasks.decisions.task_admission import TaskAdmission
 from fdn.services.tasks.decisions.task_assignment import STEP_MAX, Granter, Puller
 from fdn.services.tasks.decisions.task_store import EXPIRY_TIMER, KEY_TIMER, TaskStore
@@ -207,6 +207,8 @@ class TaskQueue:
             record.merges = 0
             reset_crashes(record)
             self.unique.refresh_key(record)
+            if self.scheduler.is_run(record):
+                self.scheduler.on_retry(record)
         self.transition(record, "waiting", now)
 
     # -- nodes that run tasks
@@ -422,7 +424,10 @@ class TaskQueue:
         `waiting` becomes `scheduled` if `due_at` is in the future, or if another task has the unique key. A held record
         keeps its stamp, which is the fencing token.
         """
-        if record.unique and state == "waiting" and not self.unique.join(record):
+        is_run = self.scheduler.is_run(record)
+        if is_run and state == "waiting" and is_queued_run(self.store, record):
+            due_at = NEVER
+        elif record.unique and state == "waiting" and not self.unique.join(record):
             # Another task is first for the unique key. Its end requeues this task with the saved due time.
             record.due_at, due_at = due_at, NEVER
         if state == "waiting" and due_at > now:
@@ -446,10 +451,12 @@ class TaskQueue:
             if (head := self.store.workflows.find(record.id)) is not None:
                 self.lifecycle.on_end(record, head)
         self._index(record)
-        if (record.unique or record.schedule) and state in ENDED and not record.holder:
-            self.scheduler.on_end(record, now)
+        if (record.unique or is_run) and state in ENDED and not record.holder:
             if record.unique and (successor := self.unique.leave(record)) is not None:
                 self._requeue(successor, now, successor.due_at)
+            for run in self.scheduler.on_end(record, now) if is_run else ():
+                self.unique.refresh_key(run)
+                self._requeue(run, now)
 
     def _index(self, record: TaskRecord) -> None:
         if record.state == "waiting" and not record.holder:

@@ -1,5 +1,6 @@
 """Schedules through outages, pauses and edits."""
 
+import asyncio
 import contextlib
 from unittest import mock
 
@@ -187,3 +188,35 @@ def test_a_manual_run_of_a_scheduled_task_gets_a_note(schedule, concurrency, is_
     ]
     note_if_no_node(client, "job", may_overlap=True)
     assert ("may overlap" in capsys.readouterr().err) == is_noted
+
+
+@pytest.mark.parametrize("options", [{}, {"unique": True}])
+@pytest.mark.parametrize("kind", ["declared", "stored", "deleted"])
+@virtual
+async def test_runs_that_are_retried_by_hand_take_turns(kind, options):
+    app, is_down = fdn.App(), True
+
+    @app.task(**options, **({"every": 10} if kind == "declared" else {}))
+    async def job(task: fdn.TaskContext) -> None:
+        if is_down:
+            raise OSError("down")
+        runs.append(task.id)
+        await asyncio.sleep(4)
+        runs.append(task.id)
+
+    async with Cluster(1, app=app) as cluster:
+        tasks = cluster[0].tasks
+        if kind != "declared":
+            await tasks.schedule(job, id="ann", every=10)
+        await cluster.advance(45)
+        failed, is_down = sorted(it.id for it in await tasks.list("job", state="failed")), False
+        while not runs:
+            await cluster.advance(1)
+        if kind == "deleted":
+            await tasks.unschedule(job, "ann")
+        assert await tasks.retry_all("job") == len(failed) == 4
+        await tasks.retry(failed[2], "job")
+        await tasks.cancel(failed[1], "job")
+        await cluster.advance(30)
+    assert runs[:8:2] == runs[1:8:2] == [runs[0], failed[0], *failed[2:]]
+    assert bool(runs[8:]) == (kind != "deleted")
