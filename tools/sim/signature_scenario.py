@@ -211,10 +211,6 @@ class _Deployments:
             self._refusals[work] = error.message
 
     async def _judge_work(self, names: _Names) -> None:
-        # A submission by name fails if it fits no node, so the operator retries it after a roll-back.
-        for work in [it for it in self._stored if it.startswith("by-name")]:
-            if await (run := self._cluster["n1"].tasks.run("pay", work)).status() == "failed":
-                await run.retry()
         await self._cluster.skip(_WAIT_S + 1)
         await asyncio.sleep(1)
         for work in [it for it in self._stored if it not in self._judged]:

@@ -248,6 +248,7 @@ class QueueRow(msgspec.Struct, omit_defaults=True):
         former_keys: The earlier policies from which unfinished tasks may still have their unique keys.
         stopped_schedule: The times of the declared schedule that has stopped last, and when it was due.
         origin: The `name_origin` of the nodes that run the name, or that have run it last.
+        builds: The `PullTasks.build` of each of those nodes.
     """
 
     policy: QueuePolicy = QueuePolicy()
@@ -269,6 +270,7 @@ class QueueRow(msgspec.Struct, omit_defaults=True):
     former_keys: tuple[QueuePolicy, ...] = ()
     stopped_schedule: tuple[QueuePolicy, float] | None = None
     origin: str = ""
+    builds: tuple[str, ...] = ()
 
 
 class LapsedRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -331,6 +333,7 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
         paused_until: The end of a pause that `RetryAfter` has requested, or 0. Debounced submissions wait for it.
         submitter: The `submitter` of the submission.
         request: The digest of the id of the request that has submitted the task, which identifies its repetition.
+        builds: For a submitter without the function, the `QueueRow.builds` for which it has meant the arguments.
     """
 
     id: str
@@ -388,6 +391,7 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     submitter: str = ""
     is_input: bool = False
     request: bytes = b""
+    builds: tuple[str, ...] = ()
 
     @property
     def ready_at(self) -> float:

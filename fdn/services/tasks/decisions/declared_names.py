@@ -55,8 +55,8 @@ def name_early_work(store: TaskStore, scheduler: PeriodicScheduler, now: float) 
     schedules = [it.given for it in scheduler.page("", _EARLY_MAX) if not it.given.parameters]
     name_arguments((*records, *schedules), store.row.policy)
     for record in records:
-        if record.parameters:
-            store.touch(record)
+        record.builds = store.row.builds
+        store.touch(record)
     for schedule in schedules:
         if schedule.parameters:
             scheduler.put(schedule, now)

@@ -177,6 +177,7 @@ class TaskAdmission:
         record.headers = task.headers
         record.submitter = task.submitter if target is None else record.submitter
         record.is_checked = task.is_checked
+        record.builds = () if task.is_checked else store.row.builds
         record.is_unvalidated = is_constrained and not task.is_checked
         record.is_input = is_constrained and store.may_note()
         if task.file is not None:

@@ -233,10 +233,15 @@ class Granter:
         self._pulls_known_at = self._pulls_known_at or now + _PULLS_WAIT_S
         declarations = [Declaration(it.started_at, it.worker or node, it.policy) for node, it in pulls.items()]
         origin = max(it.name_origin for it in pulls.values())
+        builds = {it.build for it in pulls.values()}
         if now < self._pulls_known_at and self._store.runners.keys() - pulls.keys():
             declarations.insert(0, Declaration(row.policy_at, row.policy_by, row.policy))
             origin = origin or row.origin
+            builds.update(row.builds)
             self._review_at = self._pulls_known_at
+        if builds != set(row.builds):
+            row.builds = tuple(sorted(builds))
+            self._store.is_changed = True
         combined = combine(declarations)
         if (combined, origin) != ((row.policy_at, row.policy_by, row.policy), row.origin):
             self._adopt(combined, now)

@@ -197,10 +197,10 @@ class WorkflowLifecycle:
     def park_mismatch(self, record: TaskRecord, report: RunReport, now: float) -> bool:
         """Park a task whose arguments do not fit its holder's function. Return False if the task must fail instead.
 
-        It fails if no other running node may fit it, and nothing shows that the arguments have fitted a former release.
+        It fails if no other running node may fit it, and it was submitted by name for the code that has refused it.
         """
         workflows, cause = self._store.workflows, from_wire(msgspec.msgpack.decode(report.packed))
-        if not self._record_mismatch(record) and not (record.is_checked or "lost_name" in cause.facts):
+        if not self._record_mismatch(record) and not ("lost_name" in cause.facts or self._may_have_fitted(record)):
             return False
         hint = f"{cause.hint}; or cancel the task"
         record.error = parked_error(f"on {record.node}, {cause.message}", hint, is_mismatch=True, arguments=True)
@@ -347,6 +347,12 @@ class WorkflowLifecycle:
     def _is_refused(self, record: TaskRecord) -> bool:
         is_parked = record.state == "scheduled" and bool(record.error)
         return is_parked and _REFUSED_FACT in from_wire(msgspec.msgpack.decode(record.error)).facts
+
+    def _may_have_fitted(self, record: TaskRecord) -> bool:
+        """Return whether a task's arguments may be meant for code that does not run. A schedule outlives any code."""
+        is_build_gone = not {it.build for it in self._granter.pulls()}.issuperset(record.builds)
+        has_other_parameters = record.parameters not in ("", self._store.row.policy.parameter_list)
+        return record.is_checked or bool(record.schedule) or is_build_gone or has_other_parameters
 
     def _record_mismatch(self, record: TaskRecord) -> bool:
         """Record that a task does not fit its holder's code, and return whether another running node may fit it."""

@@ -486,3 +486,35 @@ async def test_a_name_can_be_paused_before_its_first_pull(monkeypatch):
         run = await cluster[0].submit(pay, "ann", 1)
         await asyncio.sleep(3)
         assert await run.status() == "waiting"
+
+
+@pytest.mark.parametrize("change", ["parameter", "type"])
+@virtual
+async def test_work_that_is_stored_by_name_outlasts_a_release_that_it_does_not_fit(change):
+    old, new = fdn.App(), fdn.App()
+
+    @old.task(name="sync")
+    async def before(who: str) -> None:
+        effects.append(who)
+
+    async def with_parameter(who: str, region: str) -> None: ...
+
+    async def with_type(who: int) -> None: ...
+
+    new.task(name="sync")(with_parameter if change == "parameter" else with_type)
+    async with Cluster(1) as cluster:
+        node = cluster[0]
+        await node.submit("sync", "early", after=60)
+        await cluster.start("old", old, stateless=True)
+        await cluster.advance(1)
+        with pytest.raises(fdn.BadRequest, match="do not fit"):
+            await (await node.submit("sync", [])).result(5)
+        await node.submit("sync", "task", after=60)
+        await node.tasks.schedule("sync", ["schedule"], id="s", every=60)
+        await cluster.stop("old")
+        await cluster.start("new", new, stateless=True)
+        await cluster.advance(65)
+        await cluster.stop("new")
+        await cluster.start("back", old, stateless=True)
+        await cluster.advance(5)
+    assert sorted(effects) == ["early", "schedule", "task"]
