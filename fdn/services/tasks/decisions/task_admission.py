@@ -206,7 +206,7 @@ class TaskAdmission:
         return arguments_digest(task, self._store.arguments(task), self._store.row.policy)
 
     def drop_stale_retry(self, key: str, now: float) -> None:
-        """Cancel a unique key's first task if its retry would delay a task with newer arguments.
+        """Cancel a unique key's first task if its retry or its unfit arguments would delay a task with newer arguments.
 
         The newer task gets the later of the two expiries, and the pause that `RetryAfter` has requested.
         """

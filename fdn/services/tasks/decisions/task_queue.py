@@ -278,6 +278,7 @@ class TaskQueue:
         elif report.is_misfit and self.lifecycle.park_mismatch(record, report, now):
             if record.schedule and not record.first_arguments:  # a retry's arguments are newer than the schedule's
                 self.replace_outdated_run(record.schedule, now)
+            self.admission.drop_stale_retry(record.unique, now)
         else:
             record.runs, record.errors, record.error = record.runs + 1, record.errors + 1, report.packed
             self.errors_in_a_row, self.last_error = self.errors_in_a_row + 1, report.packed

@@ -31,6 +31,7 @@ from fdn.services.tasks.arguments import (
     unique_key,
 )
 from fdn.services.tasks.decisions.key_aliases import KeyAliases
+from fdn.services.tasks.decisions.parked_tasks import has_unfit_arguments
 from fdn.services.tasks.decisions.task_store import TaskStore
 from fdn.services.tasks.records import TaskRecord
 from fdn.services.tasks.requests import ENDED, NewTask
@@ -133,13 +134,18 @@ class UniqueKeys:
             return None
         # A stored schedule's task keeps its arguments too, unless a run of it has failed.
         is_fixed = not self._is_replaceable(last) or (last.schedule and not last.errors)
-        return None if task.debounce_s is not None and is_fixed else last
+        return None if task.debounce_s is not None and (is_fixed or self._store.workflows.is_parked(last.id)) else last
 
     def stale_retry(self, key: str) -> tuple[TaskRecord, TaskRecord] | None:
-        """Return a key's first task and its last task with newer arguments and equal headers, if the first retries."""
+        """Return a key's first task and its last task with newer arguments and equal headers.
+
+        The first task must wait for a retry, or be parked because its arguments do not fit.
+        """
         ids = self._queued_ids(key)
         first = self._store.get(ids[0]) if ids[1:] else None
-        if first is None or not first.errors or not self._is_replaceable(first):
+        if first is None or not self._is_replaceable(first):
+            return None
+        if not (has_unfit_arguments(first.error) if self._store.workflows.is_parked(first.id) else first.errors):
             return None
         queued = filter(None, map(self._store.get, ids[1:]))
         later = (it for it in queued if not differing_headers(it, first, self._store.row.policy))
@@ -246,11 +252,8 @@ class UniqueKeys:
 
     def _is_replaceable(self, record: TaskRecord) -> bool:
         """Return whether a task's arguments can be replaced: no run, history or parent may depend on them."""
-        workflows = self._store.workflows
-        head = workflows.head(record.id)
-        return not (
-            record.holder or head.parent or (record.started_at and head.is_workflow) or workflows.is_parked(record.id)
-        )
+        head = self._store.workflows.head(record.id)
+        return not (record.holder or head.parent or (record.started_at and head.is_workflow))
 
     def _queued_ids(self, key: str) -> list[str]:
         stored = self._store.get_row("unique", key)

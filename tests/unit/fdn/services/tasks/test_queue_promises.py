@@ -2,9 +2,11 @@
 
 import datetime
 
+import msgspec
 import pytest
 
 import fdn
+from fdn.errors import to_wire
 from fdn.services.tasks.decisions.shared_limits import SharedLimits
 from fdn.services.tasks.decisions.task_assignment import STEP_MAX
 from fdn.services.tasks.decisions.write_buffer import PendingRows
@@ -209,3 +211,20 @@ def test_a_restarted_worker_lifts_no_shared_rate_before_all_its_names_have_repor
     assert pool.issued(0) == 1
     pool.request("a", 10, 9, started_at=1, concurrency=5)
     assert pool.issued(10) == 1
+
+
+@pytest.mark.parametrize("is_parked_first", [False, True])
+def test_a_debounced_submission_replaces_a_task_whose_arguments_do_not_fit(is_parked_first):
+    leader = with_running_task(unique=True, debounce=0)
+    [token] = leader.queue.store.held
+    leader.queue.store.held[token].is_checked = True
+    error = msgspec.msgpack.encode(to_wire(fdn.BadRequest("the arguments do not fit")))
+    events = [
+        lambda: leader.submit("second", "ann"),
+        lambda: leader.queue.report("n1", RunReport(token, "failed", error, is_misfit=True), NOW),
+    ]
+    for event in reversed(events) if is_parked_first else events:
+        event()
+    assert granted(leader, 1) == ["second"]
+    assert leader.queue.store.get("first").state == "cancelled"
+    assert not leader.queue.store.workflows.is_parked("first")
