@@ -369,6 +369,7 @@ class Model:
         if task.state in ENDED:
             self.names[name].unfinished.append(task)
             task.expires_at = math.inf
+            task.unique_key = task.unique_key or self._declared_key(task, self.names[name].options)
             if task.schedule:
                 last = self.names[name].last_runs.get(task.schedule, task)
                 task.is_queued = last.state not in ENDED
@@ -447,20 +448,32 @@ class Model:
     def rivals(self, title: str, options: Declared) -> list[str]:
         """Return the tasks that have begun, and would get the key of another such task. Either may keep its key."""
         name = self.names[title]
-        begun = [it for it in name.unfinished if it.has_begun and self._line(name, it.unique_key)[:1] == [it]]
+        begun = self._begun(name)
         keys = [self._key_under(name, it, options) for it in begun]
-        return [it.id for at, it in enumerate(begun) if keys[at] in keys[:at]]
+        return [it.id for at, it in enumerate(begun) if keys[at] and keys[at] in keys[:at]]
+
+    def _begun(self, name: _Name) -> list[Task]:
+        firsts = [it for it in name.unfinished if self._line(name, it.unique_key)[:1] in ([], [it])]
+        return [it for it in firsts if it.has_begun and not it.is_queued]
 
     def _key_under(self, name: _Name, task: Task, new: Declared) -> object:
         old = name.options
+        if task.is_queued:
+            return task.unique_key
+        if not task.unique_key:
+            return self._declared_key(task, new)
         for of_all in (False, True) if old.unique is not None or old.debounce is not None else (True,):
             if task.unique_key == task.call.identity(old.key_parts(of_all_arguments=of_all)):
                 return task.call.identity(new.key_parts(of_all_arguments=of_all))
         return task.unique_key
 
+    def _declared_key(self, task: Task, options: Declared) -> object:
+        has_key = options.unique is not None or options.debounce is not None
+        return task.call.identity(options.key_parts(of_all_arguments=False)) if has_key else task.unique_key
+
     def _rekey(self, name: _Name, new: Declared) -> None:
         """Derive the keys anew. A queue that gains tasks is sorted by start, behind a first task that has begun."""
-        begun = [it for it in name.unfinished if it.has_begun and self._line(name, it.unique_key)[:1] == [it]]
+        begun = self._begun(name)
         moved = [(it, key) for it in name.unfinished if (key := self._key_under(name, it, new)) != it.unique_key]
         for task, key in moved:
             task.unique_key = key
@@ -636,6 +649,7 @@ class Model:
         if queued and name.last_runs[task.schedule] is task:
             oldest = name.last_runs[task.schedule] = min(queued, key=lambda it: it.number)
             oldest.is_queued = False
+            oldest.unique_key = oldest.unique_key or self._declared_key(oldest, name.options)
             name.unfinished.remove(oldest)
             name.unfinished.append(oldest)
             self._delay(oldest, self.now)

@@ -1,7 +1,7 @@
 """Incremental reindexing of one name's stored tasks, after its per-key limits change. Pure.
 
 A pass recomputes each unfinished task's `per` key and queue position, and clamps the keys' cooldowns. It also derives
-changed unique keys anew. It works in small batches, so that the leader stays responsive. A name's first pass
+added and changed unique keys. It works in small batches, so that the leader stays responsive. A name's first pass
 also runs the migration of its `entered/` index.
 """
 
@@ -56,15 +56,15 @@ class Reindexer:
         """Do one pass. Each `yield` marks one unit of work, at which `step` may suspend the pass."""
         store = self._store
         for record in list(store.held.values()):
-            self._keys.apply_policy(record)
+            self._apply_policy(record)
         yield from self._unique.rekey(lambda: self._now)
         if not store.row.is_listed:
             yield from rebuild_entered_index(store, self._each("scheduled"))
         for record in self._each("scheduled"):
-            self._keys.apply_policy(record)
+            self._apply_policy(record)
             yield
         for record in self._each("waiting", position_of(store.row.stamp + 1)):
-            self._keys.apply_policy(record)
+            self._apply_policy(record)
             yield
         key = ""
         # A "rest" row holds the end of a key's cooldown.
@@ -72,6 +72,11 @@ class Reindexer:
             for key in keys:
                 self._keys.clamp_cooldown(key, now)
                 yield
+
+    def _apply_policy(self, record: TaskRecord) -> None:
+        self._keys.apply_policy(record)
+        if not record.unique and self._store.row.policy.unique is not None:
+            self._unique.add_key(self._store.get(record.id) or record, self._now)  # the record may have moved
 
     def _each(self, state: TaskState, end: str = "~") -> Iterator[TaskRecord]:
         """Yield the tasks of a state. Each record is read just in time, because it may change between two steps."""

@@ -197,7 +197,8 @@ class Granter:
         # True means that the reindexing has work left.
         if self._reindexer.step(now):
             self.step_at = now
-            if row.policy.is_ordered or now < self._reindex_wait_until:  # an earlier task may not be reindexed yet
+            # An earlier task may not be reindexed yet.
+            if row.policy.is_ordered or row.policy.unique is not None or now < self._reindex_wait_until:
                 return
         if self.parked.step():
             self.step_at = now
@@ -262,7 +263,7 @@ class Granter:
             row.former_keys = (old, *row.former_keys)[:_FORMER_KEYS_MAX]
         if new.rate != old.rate:
             row.next_start_at = 0.0
-        if is_rekeyed or new.key_limits != old.key_limits:
+        if is_rekeyed or (old.unique is None and new.unique is not None) or new.key_limits != old.key_limits:
             self._reindexer.restart()
             self._reindex_wait_until = now + _REINDEX_WAIT_S
         row.policy_at, row.policy_by, row.policy = declared

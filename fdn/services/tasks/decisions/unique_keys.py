@@ -15,9 +15,11 @@ Invariant: only the first task of that queue may run, so two tasks with one key 
   string is a literal key, and stays unchanged.
 
 A derived key gives way to the key under which equal arguments are already queued in another encoding. When the
-declared parameters change, `rekey` derives the keys of the unfinished tasks anew.
+declared parameters change, `rekey` derives the keys of the unfinished tasks anew. When a name gets `unique`,
+`add_key` gives them their first.
 """
 
+import bisect
 from collections.abc import Callable, Iterator
 from typing import Final
 
@@ -32,6 +34,7 @@ from fdn.services.tasks.arguments import (
 )
 from fdn.services.tasks.decisions.key_aliases import KeyAliases
 from fdn.services.tasks.decisions.parked_tasks import has_unfit_arguments
+from fdn.services.tasks.decisions.periodic_scheduler import is_queued_run
 from fdn.services.tasks.decisions.task_store import TaskStore
 from fdn.services.tasks.records import TaskRecord
 from fdn.services.tasks.requests import ENDED, NewTask
@@ -59,6 +62,10 @@ def expiry_of(task: NewTask, target: TaskRecord | None, now: float) -> float:
     own = task.expires_at or (task.expires_s and debounced_until(task, now, now) + task.expires_s)
     # If either never expires, the result is 0.
     return own if target is None else own and target.expires_at and max(own, target.expires_at)
+
+
+def _start_order(record: TaskRecord, now: float) -> tuple[float, float]:
+    return max(record.ready_at, now), record.debounced_at or record.submitted_at
 
 
 class UniqueKeys:
@@ -115,9 +122,8 @@ class UniqueKeys:
 
     def refresh_key(self, record: TaskRecord) -> None:
         """Give an ended task that is retried the key under which equal tasks are queued now."""
-        if record.unique and not record.holder:
-            canonical = record.canonical or record.unique
-            record.unique = self._aliases.key_for(record.unique, canonical)
+        if not record.holder and (canonical := record.canonical or record.unique or self._declared_key(record)):
+            record.unique = self._aliases.key_for(record.unique or canonical, canonical)
             record.canonical = canonical if canonical != record.unique else ""
 
     def merge_target(self, task: NewTask) -> TaskRecord | None:
@@ -210,6 +216,38 @@ class UniqueKeys:
             yield from [None] * (len(records) or 1)
         self._store.row.former_keys = ()
 
+    def add_key(self, record: TaskRecord, now: float) -> None:
+        """Give a stored task without a key the declared one, and queue it by its start.
+
+        A task that has begun goes first. If that place is another such task's, it queues only if it can start anew:
+        a running task, a workflow, a parked task and the owner of a `per` key stay without a key then.
+        """
+        store = self._store
+        if record.unique or not (canonical := self._declared_key(record)) or is_queued_run(store, record):
+            return
+        ids = self._queued_ids(key := self._aliases.key_for(canonical, canonical))
+        first = store.get(ids[0]) if ids else None
+        place = int(first is not None and first.started_at > 0)
+        is_pinned = record.started_at and (record.holder or store.workflows.find(record.id))
+        if len(ids) >= QUEUED_MAX or (place and is_pinned):
+            return
+        if place or not record.started_at:
+            order = _start_order(record, now)
+            place = bisect.bisect(ids, order, place, key=lambda it: _start_order(store.get(it) or record, now))
+        record.unique, record.canonical = key, canonical if canonical != key else ""
+        store.touch(record)
+        ids.insert(place, record.id)
+        self._save(key, ids)
+        if (behind := record if place else first) is not None:
+            self._requeue(behind, now, behind.ready_at)
+
+    def _declared_key(self, record: TaskRecord) -> str:
+        """Return a task's canonical key under the name's `unique`, or an empty string without that option."""
+        policy = self._store.row.policy
+        if policy.unique is None:
+            return ""
+        return canonical_key(record, self._store.arguments(record, policy.unique), policy, policy.unique)
+
     def _new_key(self, record: TaskRecord) -> str:
         """Return a task's key under the present policy. A key that no former policy has derived stays."""
         policy, stored = self._store.row.policy, (record.unique, record.canonical)
@@ -240,7 +278,7 @@ class UniqueKeys:
             record.unique, record.canonical = new, canonical
             self._store.touch(record)
         queued += records
-        queued.sort(key=lambda it: (it not in begun, max(it.ready_at, now), it.debounced_at or it.submitted_at))
+        queued.sort(key=lambda it: (it not in begun, _start_order(it, now)))
         self._save(new, [it.id for it in queued])
         moved = {it.id for it in records}
         self._save(old, staying := [it for it in left if it not in moved])

@@ -518,3 +518,32 @@ async def test_work_that_is_stored_by_name_outlasts_a_release_that_it_does_not_f
         await cluster.start("back", old, stateless=True)
         await cluster.advance(5)
     assert sorted(effects) == ["early", "schedule", "task"]
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+@virtual
+async def test_stored_tasks_get_the_unique_key_that_a_release_adds(is_running):
+    async def sync(account: str, number: int) -> None:
+        if number == 0 and not new_runs:
+            raise OSError("down")
+        effects.append(number)
+        await asyncio.sleep(5)
+        effects.append(number)
+
+    old, new, new_runs = fdn.App(), fdn.App(), False
+    old.task(slots=1)(sync)
+    new.task(unique="account")(sync)
+    async with Cluster(1, app=old) as cluster:
+        node = cluster[0]
+        failed = await node.submit("sync", "acme", 0)
+        await cluster.advance(1)
+        if not is_running:
+            await node.tasks.pause("sync")
+        for number, after in ((1, 0), (3, 3), (2, 0)):
+            await node.submit("sync", "acme", number, after=after)
+        await cluster.start("new", new, stateless=True)
+        await cluster.advance(1)
+        new_runs = await failed.retry()
+        await node.tasks.resume("sync")
+        await cluster.advance(30)
+    assert effects == [1, 1, 2, 2, 3, 3, 0, 0]
