@@ -132,7 +132,7 @@ class SubjectRoute:
 
 
 class VacantGroups:
-    """Remembers the queue groups that have recently lost a member, so that a publisher can name the group it misses.
+    """Remembers the queue groups that have recently lost a member, so that publishers keep their events.
 
     Args:
         memory_s: How long a group is remembered.

@@ -46,6 +46,7 @@ from fdn.events.delivery.wire_format import (
     read_handled,
     read_query,
 )
+from fdn.events.interests import LINK_GROUP_PREFIX
 from fdn.events.key_handover import KeyHandover
 from fdn.events.pubsub import Events
 from fdn.events.queue_groups import QueueGroup
@@ -248,12 +249,6 @@ class AckedDelivery:
                 return Published(0, duplicate=True)
         message, ends_at = await self._build_message(Kind.EVENT, subject, payload, guarantees, client)
         route = self._events.publisher.route(subject)  # look up again: the subscribers may have changed during the wait
-        for vacant in sorted(self._events.vacancies.of(subject, route)):
-            if is_repeated:
-                self._redelivery.await_member(vacant, message)
-            else:
-                reason = f"the consumer group {vacant} has no member any more"
-                self._events.recorder.drops.report("event", subject, reason)
         if route.is_stamped:
             message.meta |= self._events.publisher.new_stamp()
         if route.is_forked or guarantees.crossing:
@@ -286,6 +281,12 @@ class AckedDelivery:
                 for node in nodes:
                     await allowances.spend(node, subject, ends_at, refuses=guarantees.refuse)
                     ends_at = allowances.extend(ends_at, node, subject)
+        for vacant in sorted(self._events.vacancies.of(subject, route)):
+            if is_repeated or not vacant.startswith(LINK_GROUP_PREFIX):
+                self._redelivery.await_member(vacant, message)
+            else:
+                reason = f"the consumer group {vacant} has no member any more"
+                self._events.recorder.drops.report("event", subject, reason)
         if route.clients:
             self._for_clients.keep(message, route)
         self._submit(message, copies, guarantees.label, self._absences.copies(route, message) if route.absent else ())

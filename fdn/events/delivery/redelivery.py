@@ -5,9 +5,9 @@ when the handler has finished it or given it back.
 
 A copy loses its receiver when that node is gone, restarts, refuses the copy, or gives it back. Only a copy for a queue
 group or a cast target can be rerouted. A copy that only an absent member can take is *kept* for that member: see
-`fdn.events.delivery.absences`. If no member can take a copy that was once acknowledged or kept, the copy is *parked*
-for up to `delivery.member_wait_s`. Any other copy without a receiver is given up, logged, and reported as a
-`DeliveryGivenUp` fact.
+`fdn.events.delivery.absences`. If no member can take a group's event, or a copy that was once acknowledged or kept, the
+copy is *parked* for up to `delivery.member_wait_s`. Any other copy without a receiver is given up, logged, and reported
+as a `DeliveryGivenUp` fact.
 
 Between two inputs, a copy is in one of four places:
 
@@ -35,7 +35,7 @@ from fdn.events.delivery.sender import Effect, GaveUp, MessageSettled, Reroute, 
 from fdn.events.delivery.transmitter import DeliveryTransmitter
 from fdn.events.delivery.unhandled import UnhandledCopies
 from fdn.events.delivery.wire_format import DeliveryAck, pack_query, read_message_id
-from fdn.events.interests import Interests
+from fdn.events.interests import LINK_GROUP_PREFIX, Interests
 from fdn.messages.delivery_receipt import Receipt, attempt_of
 from fdn.messages.dispatch_outcome import DispatchOutcome
 from fdn.messages.route_directory import Route
@@ -156,7 +156,7 @@ class Redelivery:
         return copy.message
 
     def await_member(self, group: str, message: Message) -> None:
-        """Park a message that a client repeats. Its receiver may have ended with the client's former node."""
+        """Park a message whose group or service has lost its last member, which may be on its way to another node."""
         copy = self._sender.admit(message.copy(), destination_of(self._node, message.kind), group)
         self.carry_out([Reroute((copy,), "its receiver has ended")])
 
@@ -374,9 +374,12 @@ class Redelivery:
             self._redirect(copy, node_of_key(message.key, absent))
             return self._keep(copy, reason)
         if not copy.parked_until:
-            # Only a copy that a receiver may have acknowledged before, or a kept copy, is parked.
             term = message.identity and message.identity.term
             may_wait = copy.was_queued or (term is not None and term.is_repeated)
+            is_for_workers = message.kind == Kind.EVENT and not copy.group.startswith(LINK_GROUP_PREFIX)
+            if is_for_workers and not (may_wait or copy.kept_until):
+                may_wait = True
+                message.unconfirmed.append((last, reason))  # a confirmation does not wait for the next member
             copy.parked_until = now + self._settings.member_wait_s if may_wait else copy.kept_until
         if now >= copy.parked_until:
             return self._sender.give_up(copy, reason)
@@ -416,7 +419,8 @@ class Redelivery:
         if pinned is not None and pinned[0] != last:
             return [pinned[0]]
         nodes = self._members(message.kind, message.to, copy.group)
-        if last != self._node and self._node in nodes and self._is_key_here(copy.group, message.key, message.to):
+        may_stay = self._node in nodes or not (nodes or copy.tried)  # a member that has left may still hold the key
+        if last != self._node and may_stay and self._is_key_here(copy.group, message.key, message.to):
             return [self._node, *(node for node in nodes if node not in (self._node, last))]
         untried = [node for node in nodes if node not in copy.tried]
         already_tried = [node for node in nodes if node in copy.tried and node != last]

@@ -1,7 +1,6 @@
 """A client's backlog through a drain, a pause, and the stop of its node."""
 
 import asyncio
-import logging
 
 import pytest
 
@@ -143,8 +142,7 @@ async def test_a_frozen_group_member_is_passed_over_until_it_thaws(node):
 
 @pytest.mark.parametrize("node", ["n1", "n2"])
 @virtual
-async def test_events_for_a_group_that_has_just_lost_its_last_member_are_logged(node, caplog):
-    caplog.set_level(logging.WARNING)
+async def test_events_for_a_group_that_has_just_lost_its_last_member_are_given_up_after_a_wait(node):
     async with Cluster(2) as cluster:
         worker = cluster.client(node)
         await worker.subscribe("orders.*", recorder([]), queue="workers")
@@ -152,12 +150,11 @@ async def test_events_for_a_group_that_has_just_lost_its_last_member_are_logged(
         await worker.drain()
         await cluster[0].publish("other", delivery="at_least_once")
         await cluster[0].publish("orders.new", delivery="at_least_once")
+        assert await cluster[0].flush() == 0
         await cluster.advance(61)
         await cluster[0].publish("orders.new", delivery="at_least_once")
-        await cluster.advance(20)
-    assert [it for it in caplog.messages if "dropped" in it] == [
-        "dropped 1 event(s) for 'orders.new': the consumer group workers has no member any more"
-    ]
+        await cluster.advance(70)
+        assert await cluster[0].flush() == 1
 
 
 @virtual

@@ -119,6 +119,26 @@ async def test_at_least_once_events_follow_their_client(fault, queue, has_neighb
             assert "gave up" not in caplog.text
 
 
+@pytest.mark.parametrize("fault", ["kill", "reset"])
+@pytest.mark.parametrize("sender", ["n2", "client of n2"])
+@virtual
+async def test_a_groups_events_wait_for_its_only_member_during_a_slow_failover(fault, sender):
+    async with Cluster(2) as cluster:
+        seen, client, publisher = [], await client_at(cluster, "n1"), publisher_of(cluster, sender)
+        await client.subscribe("orders", recorder(seen), queue="billing")
+        publishing = asyncio.create_task(publish_for(8, publisher, **ONCE))
+        await cluster.advance(1)
+        await inflict(fault, cluster, client)
+        for node in cluster.nodes:
+            cluster.cut(node, client)
+        await cluster.advance(5)
+        cluster.heal()
+        count = await publishing
+        await cluster.advance(20)
+        assert list(dict.fromkeys(seen)) == list(range(count))
+        assert await publisher.flush() == 0
+
+
 @pytest.mark.parametrize("fault", ["cut client", "reset"])
 @virtual
 async def test_the_events_of_a_clients_own_node_follow_it(fault):

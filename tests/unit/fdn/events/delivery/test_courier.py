@@ -196,7 +196,9 @@ async def test_no_group_member_is_left_to_take_over_an_event():
         await first.publish("jobs.a", 0, delivery="at_least_once", confirm=True)
         world.kill(member)
         await first.publish("jobs.a", 1, delivery="at_least_once")
-        assert await first.flush(60) == 1
+        assert await first.flush(60) == 0
+        await asyncio.sleep(70)
+        assert await first.flush() == 1
         assert taken == {"n2": [(0, False)]}
 
 

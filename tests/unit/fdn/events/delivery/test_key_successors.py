@@ -150,8 +150,7 @@ async def test_a_late_successor_gets_the_returned_events_first(kind, publisher, 
         await asyncio.sleep(10)
     first_runs = list(dict.fromkeys(finished))
     assert by_key(first_runs) == by_key(sorted(first_runs))
-    # A group without a member gets no new events.
-    assert {*range(BACKLOG), *range(650, 700)} <= set(first_runs)
+    assert sorted(first_runs) == list(range(700))
 
 
 @pytest.mark.parametrize("delivery", ["at_least_once", "effectively_once"])

@@ -102,6 +102,7 @@ async def test_the_sender_logs_them_if_the_new_process_has_no_handler(form, capl
     async with Cluster() as cluster:
         sender = await send_to_the_killed(cluster, form, app_of(form, []))
         await cluster.start("receiver", fdn.App())
+        await cluster.advance(90 * (form == "group"))  # a group's events wait for its next member
         assert await sender.flush(30) == len(NUMBERS)
     assert lost(caplog) == len(NUMBERS)
 
