@@ -484,6 +484,9 @@ class BaseSubscription(EventSource[ClientEvent[Decoded]]):
         if count:
             self._call(self._client._core.drops.report, "event", self.pattern, _ABANDONED, count)
 
+    def _is_leaving(self) -> bool:
+        return self._inbox.is_draining
+
     def _on_consumer_ended(self) -> None:
         # After a cancellation, other runs may still be ending. The code that has cancelled them unsubscribes.
         if self._inbox.is_drained and not self._is_shut:

@@ -25,7 +25,7 @@ from fdn.messages.conflation import Series
 from fdn.messages.handler_spans import SDK, begin_span, end_span
 from fdn.messages.holdups import Holdup
 from fdn.messages.retries_argument import DRAINED_PAUSE_S_MAX, overdue_thread, retries_of, retry_pause_s
-from fdn.receiving.delivery import UNHELD, Outcome, current_runner, mark
+from fdn.receiving.delivery import UNHELD, Delivery, Outcome, current_runner, mark
 from fdn.receiving.key_order import KeyOrder
 from fdn.receiving.source import POLL_S, EventSource, locator, own_subscription_var
 from fdn.scopes.stepped_coroutine import SteppedCoroutine
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
         queue: str
         _client_name: str  # empty for a node's subscription
 
-        def close(self) -> object: ...
+        def _is_leaving(self) -> bool: ...  # whether a drain or a stop has begun, so that the group can take over
         def _enter_scope(self, event: Any) -> Token[Any] | None: ...  # None without a trace and headers
         def _weight(self, token: Any) -> tuple[int, Series | None]: ...  # the payload's size, and the series
         def _publisher_key(self, token: Any) -> Hashable: ...  # None without one
@@ -93,6 +93,7 @@ class Consumer:
         self.at_risk: dict[int, bool] = {}
         self._reader: Any = None
         self._is_draining = False
+        self._returned: list[Delivery] = []  # a failing event and all later ones, which the group gets at the end
         self._runners: dict[Hashable, tuple[object, Any]] = {}  # each key's run and its task or thread, oldest first
         self._lock = threading.Lock()  # for the runs and the keys; no user code but a key's hash runs under it
         self._changed = source._new_flag()
@@ -126,7 +127,7 @@ class Consumer:
         """Drop and count the events that still wait for their keys, because the subscription has ended."""
         with self._lock:
             held = self.order.clear()
-        for delivery in (it for event in held for it in event._deliveries):
+        for delivery in (*self._returned, *(it for event in held for it in event._deliveries)):
             delivery.settle(Outcome.RETURNED)
         self._source._on_unhandled(sum(not event._deliveries for event in held))
 
@@ -201,6 +202,10 @@ class Consumer:
         source, before, handler = self._source, context.copy(), self._handler
         enter_scope, thread = source._enter_scope, threading.get_ident() if source._BLOCKS else 0
         while event is not None:
+            if self._returned and event._deliveries:
+                self._returned += event._deliveries
+                event = take()
+                continue
             self._begun += 1
             scope_token, deliveries, failures, run = enter_scope(event), event._deliveries, 0, event
             has_span = scope_token is not None and SDK in sys.modules and source._client_name
@@ -254,7 +259,8 @@ class Consumer:
         if not source._BLOCKS and _ends_task(error):  # no signal and no cancellation reaches a handler's thread
             source._on_unhandled(not deliveries)
             raise error
-        if is_last := token is None or failures > retries_of(self._retries, bool(deliveries)):
+        retries = retries_of(self._retries, bool(deliveries))
+        if is_last := token is None or failures > retries:
             self._fail(event, deliveries, error)
         if not self._is_serial and (thread := overdue_thread(error)):
             self._count_overdue(1)
@@ -269,11 +275,17 @@ class Consumer:
                 if (again := source._decode_again(token, failures)) is None:
                     mark(deliveries, None)
                 return again
-            if self._is_draining and left_s > DRAINED_PAUSE_S_MAX:
-                if not (deliveries and source.queue):
-                    self._fail(event, deliveries, error)
+            is_long = left_s > DRAINED_PAUSE_S_MAX
+            if deliveries and source.queue:
+                # A client's return repeats the later events that other runs have finished, and a stop may leave the
+                # group empty. Both therefore use the short pauses first, and leave only the last run to the group.
+                is_due = is_long or failures == retries or (self._is_draining and self._concurrency == 1)
+                if is_due and (self._is_draining or source._is_leaving()):
+                    self._returned += deliveries
                     return None
-                await self._finish(source.close())  # the group gets this event, and the later ones in order
+            elif self._is_draining and is_long:
+                self._fail(event, deliveries, error)
+                return None
             await source._sleep(min(left_s, POLL_S))
         source._on_unhandled(not deliveries)
         return None

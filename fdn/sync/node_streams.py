@@ -213,6 +213,17 @@ class NodeSubscription(OnThreads[Event[T] | G_co]):
     def _on_unhandled(self, count: int) -> None:
         self._subscription._call(self._subscription._discard, (), "the subscription has ended", count)
 
+    def _is_leaving(self) -> bool:
+        node = self._node._node
+
+        async def has_other_member() -> bool:
+            return self.queue in node._events.routing.groups_elsewhere(self.pattern)
+
+        try:
+            return node._stopping is not None and self._node._do(has_other_member)
+        except Error:  # the node has stopped
+            return False
+
     def _on_consumer_ended(self) -> None:
         self._threads.end()
 

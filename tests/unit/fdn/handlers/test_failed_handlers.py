@@ -397,3 +397,47 @@ def test_a_drain_of_the_other_classes_awaits_no_long_pause(kind, group):
             node.subscribe("work", lambda event: log.put(-event.payload), queue=group)
         expected = [-1, -2] if group else [2]
         assert [log.get(timeout=10) for _ in expected] == expected
+
+
+@pytest.mark.parametrize("concurrency", [1, 4])
+@pytest.mark.parametrize("end", ["drain", "close"])
+@virtual
+async def test_a_leaving_client_gives_a_failing_event_to_its_group(end, concurrency):
+    runs, handled = [], []
+
+    async def fail(number: int) -> None:
+        runs.append(number)
+        if number == 1:
+            raise ValueError("no database")
+
+    async with Cluster(1) as cluster:
+        node, client = cluster[0], cluster.client()
+        options = {"concurrency": concurrency, "ordered_by": lambda event: "a"} if concurrency > 1 else {}
+        subscription = await client.subscribe("work", fail, queue="group", **options)
+        for number in (1, 2):
+            await node.publish("work", number, key="a", **ACKED)
+        await node.publish("work", 3, key="a")
+        await cluster.advance(0.05)
+        await node.subscribe("work", lambda number: handled.append(number), queue="group")
+        await (subscription.drain() if end == "drain" else client.close())
+        await cluster.advance(5)
+        assert handled == [1, 2]
+        assert runs == [1] * runs.count(1) + [3]
+        assert (runs.count(1) < 5) is ((end, concurrency) == ("drain", 1))
+
+
+def test_a_stopping_blocking_node_gives_a_failing_event_to_its_group():
+    runs, handled = queue.SimpleQueue(), queue.SimpleQueue()
+
+    def fail(number: int) -> None:
+        runs.put(number)
+        raise ValueError("no database")
+
+    with embedded() as (node, _):
+        with fdn.sync.Node(join=[node.endpoint]) as leaving:
+            leaving.subscribe("work", fail, queue="group")
+            for number in (1, 2):
+                node.publish("work", number, key="a", **ACKED)
+            assert runs.get(timeout=10) == 1
+            node.subscribe("work", lambda event: handled.put(event.payload), queue="group")
+        assert [handled.get(timeout=10), handled.get(timeout=10)] == [1, 2]
