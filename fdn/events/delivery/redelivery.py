@@ -34,7 +34,7 @@ from fdn.events.delivery.message_copies import CHANNELS, Destination, Message, M
 from fdn.events.delivery.sender import Effect, GaveUp, MessageSettled, Reroute, Sender
 from fdn.events.delivery.transmitter import DeliveryTransmitter
 from fdn.events.delivery.unhandled import UnhandledCopies
-from fdn.events.delivery.wire_format import DeliveryAck, pack_query, read_message_id
+from fdn.events.delivery.wire_format import DeliveryAck, pack_query, read_identity
 from fdn.events.interests import LINK_GROUP_PREFIX, Interests
 from fdn.messages.delivery_receipt import Receipt, attempt_of
 from fdn.messages.dispatch_outcome import DispatchOutcome
@@ -50,9 +50,8 @@ __all__ = ("Redelivery", "RedeliveryStats")
 _log = logging.getLogger(__name__)
 _EXPIRED: Final = "its deadline has passed"
 _STOPS: Final = "this node stops"
-_END_TO_END: Final = frozenset(
-    {MetaKey.TRACE, MetaKey.HEADERS, MetaKey.PARTITION_KEY, MetaKey.PRIORITY, MetaKey.ORIGIN, MetaKey.SEQUENCE}
-)
+_IDENTITY: Final = frozenset({MetaKey.ORIGIN, MetaKey.SEQUENCE, MetaKey.TERM})
+_END_TO_END: Final = _IDENTITY | {MetaKey.TRACE, MetaKey.HEADERS, MetaKey.PARTITION_KEY, MetaKey.PRIORITY}
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,7 +197,7 @@ class Redelivery:
             # The copy is in no stream: its number only spreads the copies over the members in `_candidates`.
             copy.number, copy.sends = number, attempt_of(receipt.envelope.meta)
             copies.append(copy)
-        self.carry_out(self._sender.readmit(copies, "its subscription or service has ended"))
+        self.carry_out(self._sender.readmit(copies, "its subscription or service has ended", keeps_terms=True))
 
     def unpark(self) -> None:
         """Send the parked copies whose group has a member, and give up the copies that have waited too long."""
@@ -507,13 +506,15 @@ def _message_of(receipt: Receipt) -> Message:
     envelope = receipt.envelope
     meta = {key: value for key, value in (envelope.meta or {}).items() if key in _END_TO_END}
     options = options_from_wire(meta) or NO_OPTIONS
-    return Message(
+    message = Message(
         envelope.kind,
         envelope.to,
         meta,
         envelope.body.copy(),
         deadline_at=receipt.deadline_at,
         key=options.key or "",
-        identity=read_message_id(meta),
+        identity=read_identity(meta),
         priority=options.priority,
     )
+    # A client keeps a keyed message while its own node has it queued, and repeats it in a later term.
+    return message if message.key and not envelope.id else message.for_redelivery()

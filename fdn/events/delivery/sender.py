@@ -226,13 +226,17 @@ class Sender:
         message.open -= 1
         return [] if message.open else [MessageSettled(message)]
 
-    def readmit(self, copies: Iterable[MessageCopy], reason: str) -> list[Effect]:
-        """Take back acknowledged copies that lost their receiver. The buffer admits them even if it is full."""
+    def readmit(self, copies: Iterable[MessageCopy], reason: str, *, keeps_terms: bool = False) -> list[Effect]:
+        """Take back acknowledged copies that lost their receiver. The buffer admits them even if it is full.
+
+        Args:
+            keeps_terms: Whether a receiver may drop a copy that its client has repeated in a later term.
+        """
         effects: list[Effect] = []
         for old in copies:
             was_queued = old.was_queued or not old.parked_until  # a kept copy may be parked without any ACK
             # The message is new, because `confirm` counts only the first ACK.
-            message = old.message.for_redelivery() if was_queued else old.message.copy()
+            message = old.message.for_redelivery() if was_queued and not keeps_terms else old.message.copy()
             new = MessageCopy(message, old.destination, old.group)
             new.message.copies = new.message.open = 1
             new.number, new.sends, new.parked_until = old.number, old.sends, old.parked_until

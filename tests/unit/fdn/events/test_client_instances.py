@@ -377,3 +377,24 @@ def test_a_lost_subscription_outlasts_the_stale_record_of_its_restarted_node():
     assert index.places == {"c1": Place("n1/1", 7, is_lost=True)}
     index.update(removed=[departed], added=[])
     assert not index.places
+
+
+@pytest.mark.parametrize("others", [0, 1])  # other events fragment the numbers that a receiver remembers
+@virtual
+async def test_a_thawed_node_returns_no_event_that_its_publisher_has_repeated(others):
+    async with Cluster(2) as cluster:
+        seen, worker, publisher = [], await client_at(cluster, "n1"), await client_at(cluster, "n1")
+        await worker.subscribe("orders", recorder(seen), queue="billing")
+        cluster.cut("n1", worker)
+        await publisher.publish("orders", 0, key="k", **ONCE)
+        cluster.pause("n1")
+        await cluster.advance(25)
+        for number in range(1, count := 150 if others else 5):
+            await publisher.publish("orders", number, key="k", **ONCE)
+            for _ in range(others):
+                await publisher.publish("other", **ONCE)
+        await cluster.advance(16)
+        cluster.resume("n1")
+        await cluster.advance(20)
+        assert seen == sorted(seen)
+        assert set(seen) == set(range(count))
