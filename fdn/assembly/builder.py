@@ -411,6 +411,7 @@ class Assembly:
 
         self._holdups = HoldupWatch(node_identity.name, self._loop)
         self._holdups.sources += (self._dispatcher.holdups, self._events.holdups)
+        self._holdups.on_polled = self._events.avoid_stuck
         reports = ReceiverReports(self._data, self._caller, self._dispatcher, self._events, self._holdups, self._loop)
         self._closers += (self._holdups.close, reports.close)
 

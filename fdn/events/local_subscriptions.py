@@ -243,7 +243,7 @@ class LocalSubscriptions:
         return lost_interest
 
     def set_blocked(self, member: Subscription[Any], *, is_blocked: bool) -> bool:
-        """Set whether the client of a group member is blocked. Return whether that is a change."""
+        """Set whether a group member is blocked. Return whether that is a change."""
         if member not in self._all or is_blocked == (member in self._blocked):
             return False
         self._blocked ^= {member}

@@ -24,7 +24,7 @@ from fdn.errors import ConfigError, Error, Overloaded
 from fdn.events.broadcast_trees import EventTrees, TreeEvent
 from fdn.events.event_runs import SharedRun
 from fdn.events.handler_options import OrderedBy, check_concurrency
-from fdn.events.interests import MISSED_EVENTS, Interests, VacantGroups
+from fdn.events.interests import LINK_GROUP_PREFIX, MISSED_EVENTS, Interests, VacantGroups
 from fdn.events.local_subscriptions import LocalSubscriptions, SubjectSubscriptions
 from fdn.events.predecessor import Predecessor
 from fdn.events.publisher import Publisher
@@ -310,10 +310,16 @@ class Events:
         return members is not None and members.node_of(key) != self._node
 
     def set_blocked(self, member: Subscription[Any], *, is_blocked: bool) -> None:
-        """Set whether the client of a group member is blocked, so that publishers prefer the other members."""
+        """Set whether a group member is blocked, so that publishers prefer the other members."""
         if self._local.set_blocked(member, is_blocked=is_blocked) and not self._closed:
             self._interests.invalidate()
             self._schedule_announcement(None)
+
+    def avoid_stuck(self, is_stuck: Callable[[object], bool]) -> None:
+        """Block this node's own group members while their handlers are stuck. A gateway blocks its own."""
+        for member in self._local:
+            if member.queue and not (member._is_for_client or member.queue.startswith(LINK_GROUP_PREFIX)):
+                self.set_blocked(member, is_blocked=is_stuck(member))
 
     def balance_groups(self, balance: Callable[[str, Mapping[str, int]], BalancingPolicy | None]) -> None:
         """Set the function that returns the load balancer for a queue group's name and its members by node."""

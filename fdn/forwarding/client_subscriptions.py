@@ -288,7 +288,8 @@ class ClientSubscriptions:
             self._plain_receipts[key] = PlainReceipts(window, self._loop)
         if request.queue:
             window.on_stuck = lambda: self._events.set_blocked(
-                subscription, is_blocked=window.is_silent or (window.is_paced and queue.full and not queue.waits)
+                subscription,
+                is_blocked=window.is_silent or window.is_stuck or (window.is_paced and queue.full and not queue.waits),
             )
         subscription._on_gap = self._windows[key].report_gap
         subscription._use_queue(self._queues[key])

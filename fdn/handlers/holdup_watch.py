@@ -53,11 +53,13 @@ class HoldupWatch:
     Attributes:
         sources: Each yields the receivers that have a holdup now.
         bottlenecks: Yields the subscriptions that pace other subscribers now.
+        on_polled: Called after each poll with `is_stuck`.
     """
 
     def __init__(self, node_name: str, loop: asyncio.AbstractEventLoop) -> None:
         self.sources: list[Callable[[], Iterable[tuple[WatchedReceiver, Holdup]]]] = []
         self.bottlenecks: Callable[[], Iterable[Bottleneck]] = tuple
+        self.on_polled: Callable[[Callable[[object], bool]], None] = lambda is_stuck: None
         self._node = node_name
         self._loop = loop
         self._clocks: dict[WatchedReceiver, HoldupClock] = {}
@@ -95,6 +97,7 @@ class HoldupWatch:
         for subject in sorted(earlier.keys() - self._problems.keys()):
             _log.info("the handler of %s holds up no messages any more", subject)
         self._poll_bottlenecks(now)
+        self.on_polled(self.is_stuck)
 
     def _poll_bottlenecks(self, now: float) -> None:
         since, self._slow_since = self._slow_since, {}

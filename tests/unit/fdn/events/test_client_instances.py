@@ -398,3 +398,27 @@ async def test_a_thawed_node_returns_no_event_that_its_publisher_has_repeated(ot
         await cluster.advance(20)
         assert seen == sorted(seen)
         assert set(seen) == set(range(count))
+
+
+@pytest.mark.parametrize("kind", ["n1", "client of n1"])
+@virtual
+async def test_events_without_a_key_avoid_a_stuck_member_until_it_goes_on(kind):
+    released, seen = asyncio.Event(), []
+
+    async def hang(number: int) -> None:
+        await released.wait()
+
+    async def count_at_idle_member(then_s: float) -> int:
+        seen.clear()
+        for number in range(10):
+            await cluster["n2"].publish("orders", number, **ONCE)
+        await cluster.advance(then_s)
+        return len(seen)
+
+    async with Cluster(2) as cluster:
+        await publisher_of(cluster, kind).subscribe("orders", hang, queue="billing", concurrency=1)
+        await cluster["n2"].subscribe("orders", recorder(seen), queue="billing")
+        assert [await count_at_idle_member(45), await count_at_idle_member(1)] == [5, 10]
+        released.set()
+        await cluster.advance(15)
+        assert await count_at_idle_member(1) == 5
