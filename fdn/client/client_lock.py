@@ -16,9 +16,6 @@ A lock object shows the token and state of one `Acquisition`, but several tasks 
 A task or thread sees its own acquisition through the shared object until the release, even after the lease is lost.
 So a stale holder neither writes under the next holder's token, nor releases that hold. Any other caller sees the
 latest acquisition, because a program may acquire on one thread, and release on another.
-
-A caller that sees the loss of a hold, and then calls `acquire`, replaces that hold for its holder too. So one task or
-thread may keep the lock for the others.
 """
 
 import contextvars
@@ -64,8 +61,6 @@ class _Holder:
 
 
 _holder_var: Final = contextvars.ContextVar[_Holder | None]("fdn_lock_holder", default=None)
-# The lost acquisition that this task or thread has last seen through `state` or `wait_lost`.
-_seen_lost_var: Final = contextvars.ContextVar["Acquisition | None"]("fdn_lock_seen_lost", default=None)
 
 
 class Acquisition(ClientClaimService):
@@ -78,7 +73,6 @@ class Acquisition(ClientClaimService):
     ticket: ClientTicket | None = None
     _hold: Hold | None = None
     in_use = False  # true from `BaseClaim._reserve` until the release, or until the acquisition fails
-    replacement: "Acquisition | None" = None  # the hold that a caller has acquired after it saw the loss of this one
 
     def __init__(self, port: ClientPort, **fields: Any) -> None:
         super().__init__(port)
@@ -129,11 +123,6 @@ class Acquisition(ClientClaimService):
                 was_held = await ticket.release(done, timeout)
         return was_held
 
-    def note_if_lost(self) -> None:
-        """Remember that the calling task or thread has seen the loss of this hold, if it is lost and unreleased."""
-        if self.in_use and self.ticket is not None and self.ticket.token and self.ticket.state is LeaseState.EXPIRED:
-            _seen_lost_var.set(self)
-
     def wait_lost_steps(self, timeout: Duration | None) -> Steps[bool]:
         """Wait until the claim is lost or released, and return True. Return False after `timeout`."""
         ends_at = math.inf if timeout is None else self.port.steady() + to_seconds("timeout", timeout)
@@ -143,14 +132,12 @@ class Acquisition(ClientClaimService):
             # A lease also changes its state by the passing of time, which fires no signal. So wake up by then.
             change_s = math.inf if self.ticket is None else self.ticket.lease.next_change_s() or 0.0
             yield from self.port.client._operations.sleep(min(left_s, change_s), self.changed)
-        self.note_if_lost()
         return True
 
     def next_state_steps(self, reported: LeaseState | None) -> Steps[LeaseState]:
         """Wait until the state differs from `reported`, and return it."""
         while self.ticket is not None and self.ticket.state is reported:
             yield from self.port.client._operations.sleep(self.ticket.lease.next_change_s() or 0.0, self.changed)
-        self.note_if_lost()
         return LeaseState.EXPIRED if self.ticket is None else self.ticket.state
 
     async def _new_ticket(self, spec: ClaimSpec, ttl: float | None, delay: float, ends_at: float) -> ClientTicket:
@@ -201,11 +188,8 @@ class BaseClaim:
     @property
     def state(self) -> LeaseState:
         """`safe`, `jeopardy` (renewals get no answer) or `expired` (lost or released)."""
-        acquisition = self._acquisition
-        state = acquisition.ticket.state if acquisition.ticket else LeaseState.EXPIRED
-        if state is LeaseState.EXPIRED:
-            acquisition.note_if_lost()
-        return state
+        ticket = self._acquisition.ticket
+        return ticket.state if ticket else LeaseState.EXPIRED
 
     @property
     def heard_at(self) -> float:
@@ -216,8 +200,6 @@ class BaseClaim:
     def _acquisition(self) -> Acquisition:
         """The unreleased acquisition of the calling task or thread, or else the latest one."""
         own = None if (holder := _holder_var.get()) is None else self._by_holder.get(holder)
-        while own is not None and own.replacement is not None:
-            own = own.replacement
         return own if own is not None and own.in_use else self._latest
 
     def _adopt(self, acquisition: Acquisition, *, has_own_object: bool) -> None:
@@ -248,12 +230,9 @@ class BaseClaim:
 
     async def _acquire(self, timeout: Duration | None) -> Any:
         limit = self._timeout if timeout is None else to_seconds("timeout", timeout)
-        former = self._acquisition
         _, acquisition = self._reserve()
         if not await acquisition.acquire(limit):
             return False
-        if former is _seen_lost_var.get():
-            former.replacement = acquisition
         self._adopt(acquisition, has_own_object=False)
         return self._hold_of(acquisition)
 

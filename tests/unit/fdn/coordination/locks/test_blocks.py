@@ -163,34 +163,21 @@ def test_threads_that_share_a_lock_object_guard_with_their_own_holds():
             assert all(pool.map(write, range(9)))
 
 
-@pytest.mark.parametrize("polls", [False, True], ids=["wait_lost", "state"])
-@pytest.mark.parametrize("is_direct", [False, True], ids=["wait_for", "direct"])
 @virtual
-async def test_a_task_that_sees_the_loss_acquires_a_shared_lock_object_again_for_its_holder(polls, is_direct):
+async def test_a_lost_hold_stays_lost_when_another_task_sees_the_loss_and_acquires():
     async with Cluster(1) as cluster, cluster.client() as client:
         lock = client.lock("job")
 
-        async def keep():
-            while not (lock.state == "expired" if polls else await lock.wait_lost()):  # noqa: ASYNC110
-                await asyncio.sleep(1)
-            await (lock.acquire() if is_direct else asyncio.wait_for(lock.acquire(), 5))
+        async def succeed():
+            assert await lock.wait_lost()
+            return await lock.acquire()
 
         await lock.acquire()
-        for _ in range(2):
-            keeper = asyncio.create_task(keep())
-            session = lock._acquisition.ticket.lease.session
-            await client.call("fdn.session.close", {"session": session}, channel="coordination")
-            await asyncio.wait_for(keeper, 60)
-            await client.kv.put("report", "new", guard=lock)
-        assert await lock.release()
-
-
-def test_a_thread_that_sees_the_loss_acquires_a_shared_lock_object_again_for_its_holder():
-    with fdn.sync.Node(data_dir=":temp:") as node, fdn.sync.Client(node.endpoint, timeout=60) as client:
-        lock = client.lock("job")
-        lock.acquire()
-        client.call("fdn.session.close", {"session": lock._acquisition.ticket.lease.session}, channel="coordination")
-        with concurrent.futures.ThreadPoolExecutor(1) as pool:
-            assert pool.submit(lambda: lock.wait_lost(60) and lock.acquire()).result()
-        client.kv.put("report", "new", guard=lock)
-        assert lock.release()
+        successor = asyncio.create_task(succeed())
+        await client.call(
+            "fdn.session.close", {"session": lock._acquisition.ticket.lease.session}, channel="coordination"
+        )
+        hold = await successor
+        with pytest.raises(fdn.Conflict):
+            await client.kv.put("report", "stale", guard=lock)
+        assert (await lock.release(), await hold.release()) == (False, True)
