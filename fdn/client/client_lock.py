@@ -11,7 +11,9 @@ A lock object shows the token and state of one `Acquisition`, but several tasks 
 
 - If the current acquisition has never had a ticket, and is not in use, the attempt takes it.
 - If it has ended, a clone replaces it in this object.
-- If it is still waiting or holding, a clone goes into a new lock object, which a `with` block then yields.
+- If it is still waiting or holding, the attempt uses a clone, which this object does not show yet.
+
+A `with` block yields a separate object, which shows only its own acquisition.
 
 A task or thread sees its own acquisition through the shared object until the release, even after the lease is lost.
 So a stale holder neither writes under the next holder's token, nor releases that hold. Any other caller sees the
@@ -217,27 +219,26 @@ class BaseClaim:
         if not has_own_object:
             self._latest = acquisition
 
-    def _reserve(self) -> tuple[Self, Acquisition]:
-        """Return an unused acquisition, and its object: this one, or a copy if another acquisition uses this one."""
+    def _reserve(self) -> Acquisition:
+        """Return an unused acquisition. This object shows it, unless another one is in use."""
         is_busy = self._latest.in_use
         # An acquisition that has had a ticket is not reused.
         acquisition = self._latest.clone() if is_busy or self._latest.ticket else self._latest
         acquisition.in_use = True
-        if is_busy:
-            return type(self)(acquisition, self._timeout), acquisition
-        self._latest, self._is_preacquired = acquisition, False
-        return self, acquisition
+        if not is_busy:
+            self._latest, self._is_preacquired = acquisition, False
+        return acquisition
 
     async def _acquire(self, timeout: Duration | None) -> Any:
         limit = self._timeout if timeout is None else to_seconds("timeout", timeout)
-        _, acquisition = self._reserve()
+        acquisition = self._reserve()
         if not await acquisition.acquire(limit):
             return False
         self._adopt(acquisition, has_own_object=False)
         return self._hold_of(acquisition)
 
     async def _try_acquire(self) -> Self | None:
-        _, acquisition = self._reserve()
+        acquisition = self._reserve()
         if not await acquisition.acquire(None, waits=False):
             return None
         self._adopt(acquisition, has_own_object=True)
@@ -253,7 +254,8 @@ class BaseClaim:
         """Acquire the lock for a `with` block, and remember which acquisition belongs to that block."""
         claim, acquisition = self, self._latest
         if not (self._is_preacquired and acquisition.in_use):
-            claim, acquisition = self._reserve()
+            acquisition = self._reserve()
+            claim = type(self)(acquisition, self._timeout)  # keeps its token when this object is acquired again
             if await acquisition.acquire(self._timeout):
                 self._adopt(acquisition, has_own_object=True)
         self._is_preacquired = False

@@ -4,7 +4,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from fdn.client.client_lock import Acquisition, BaseClaim
 from fdn.coordination.locks.lease import LeaseState
@@ -88,6 +88,6 @@ class ClientClaim(BaseClaim):
         else:
             self.release(done=False)
 
-    def _reserve(self) -> tuple[Self, Acquisition]:
+    def _reserve(self) -> Acquisition:
         with _reserving:
             return super()._reserve()

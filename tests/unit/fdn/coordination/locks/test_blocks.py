@@ -181,3 +181,17 @@ async def test_a_lost_hold_stays_lost_when_another_task_sees_the_loss_and_acquir
         with pytest.raises(fdn.Conflict):
             await client.kv.put("report", "stale", guard=lock)
         assert (await lock.release(), await hold.release()) == (False, True)
+
+
+@faces
+@virtual
+async def test_the_hold_of_a_block_keeps_its_token_in_the_next_block(is_client):
+    async with Cluster(1) as cluster:
+        face = cluster.client() if is_client else cluster[0]
+        lock = face.lock("job")
+        async with lock as first:
+            pass
+        async with lock as second:
+            assert first.token < second.token
+            with pytest.raises(fdn.Conflict):
+                await face.kv.put("report", "stale", guard=first)
