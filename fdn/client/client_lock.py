@@ -271,6 +271,8 @@ class BaseClaim:
         await self._end(self._blocks.pop(place) or self._acquisition, error)
 
     async def _end(self, acquisition: Acquisition, error: BaseException | None) -> None:
+        if not acquisition.in_use and acquisition.ticket is not None and acquisition.ticket._was_held:
+            return  # the program has released it
         # known locally, so also without a quorum
         was_lost = acquisition.ticket is not None and acquisition.ticket.state is LeaseState.EXPIRED
         problem: Error | None = None

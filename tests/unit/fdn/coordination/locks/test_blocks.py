@@ -195,3 +195,10 @@ async def test_the_hold_of_a_block_keeps_its_token_in_the_next_block(is_client):
             assert first.token < second.token
             with pytest.raises(fdn.Conflict):
                 await face.kv.put("report", "stale", guard=first)
+
+
+@faces
+@virtual
+async def test_a_block_may_release_its_hold_early(is_client):
+    async with Cluster(1) as cluster, (cluster.client() if is_client else cluster[0]).lock("job") as hold:
+        assert await hold.release()
