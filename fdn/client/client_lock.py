@@ -17,7 +17,8 @@ A `with` block yields a separate object, which shows only its own acquisition.
 
 A task or thread sees its own acquisition through the shared object until the release, even after the lease is lost.
 So a stale holder neither writes under the next holder's token, nor releases that hold. Any other caller sees the
-latest acquisition, because a program may acquire on one thread, and release on another.
+latest acquisition, because a program may acquire on one thread, and release on another. A caller whose
+attempt has failed, or that has released its own hold, keeps seeing that acquisition. So it releases no other hold.
 """
 
 import contextvars
@@ -75,6 +76,7 @@ class Acquisition(ClientClaimService):
     ticket: ClientTicket | None = None
     _hold: Hold | None = None
     in_use = False  # true from `BaseClaim._reserve` until the release, or until the acquisition fails
+    ended_by: weakref.ref[_Holder] | None = None  # the caller that has released it, or has failed to acquire it
 
     def __init__(self, port: ClientPort, **fields: Any) -> None:
         super().__init__(port)
@@ -113,6 +115,8 @@ class Acquisition(ClientClaimService):
 
     async def release(self, done: bool, timeout: float | None) -> bool:
         """Release the claim, or end its wait. Return whether this call has ended a hold."""
+        if self.in_use:
+            self.ended_by = self.caller()
         ticket, self.in_use = self.ticket, False
         # Nothing is left to release: no claim, a finished release, or a waiter whose lease has ended.
         if ticket is None or ticket._was_held is not None or (not ticket.token and ticket.lease.lease.is_over):
@@ -124,6 +128,11 @@ class Acquisition(ClientClaimService):
             finally:
                 was_held = await ticket.release(done, timeout)
         return was_held
+
+    def caller(self) -> weakref.ref[_Holder] | None:
+        """Return the holder of the calling task or thread, unless it has none or only inherits one."""
+        holder = _holder_var.get()
+        return weakref.ref(holder) if holder and holder.runner == self.port.client._sender_id() else None
 
     def wait_lost_steps(self, timeout: Duration | None) -> Steps[bool]:
         """Wait until the claim is lost or released, and return True. Return False after `timeout`."""
@@ -200,12 +209,25 @@ class BaseClaim:
 
     @property
     def _acquisition(self) -> Acquisition:
-        """The unreleased acquisition of the calling task or thread, or else the latest one."""
+        """The acquisition that the calling task or thread holds or has ended itself, or else the latest one."""
         own = None if (holder := _holder_var.get()) is None else self._by_holder.get(holder)
-        return own if own is not None and own.in_use else self._latest
+        if own is not None and (own.in_use or (own.ended_by is not None and own.ended_by == own.caller())):
+            return own
+        return self._latest
+
+    async def _attempt(self, acquisition: Acquisition, timeout: float | None, waits: bool = True) -> bool:
+        """Acquire. After a failure, the caller sees the failed acquisition, unless it has another hold."""
+        try:
+            return await acquisition.acquire(timeout, waits)
+        finally:
+            if not acquisition.in_use:
+                own = self._by_holder.get(_holder_var.get() or _Holder(None))
+                if own is None or not own.in_use:
+                    self._adopt(acquisition, has_own_object=True)
+                    acquisition.ended_by = acquisition.caller()
 
     def _adopt(self, acquisition: Acquisition, *, has_own_object: bool) -> None:
-        """Show a granted acquisition to the calling task or thread.
+        """Show an acquisition to the calling task or thread.
 
         Args:
             has_own_object: Whether the caller gets an object for this hold. The hold then hides no open outer hold.
@@ -232,14 +254,14 @@ class BaseClaim:
     async def _acquire(self, timeout: Duration | None) -> Any:
         limit = self._timeout if timeout is None else to_seconds("timeout", timeout)
         acquisition = self._reserve()
-        if not await acquisition.acquire(limit):
+        if not await self._attempt(acquisition, limit):
             return False
         self._adopt(acquisition, has_own_object=False)
         return self._hold_of(acquisition)
 
     async def _try_acquire(self) -> Self | None:
         acquisition = self._reserve()
-        if not await acquisition.acquire(None, waits=False):
+        if not await self._attempt(acquisition, None, waits=False):
             return None
         self._adopt(acquisition, has_own_object=True)
         return self._hold_of(acquisition)
@@ -256,7 +278,7 @@ class BaseClaim:
         if not (self._is_preacquired and acquisition.in_use):
             acquisition = self._reserve()
             claim = type(self)(acquisition, self._timeout)  # keeps its token when this object is acquired again
-            if await acquisition.acquire(self._timeout):
+            if await self._attempt(acquisition, self._timeout):
                 self._adopt(acquisition, has_own_object=True)
         self._is_preacquired = False
         self._blocks.add(place, acquisition)
@@ -298,6 +320,7 @@ class ClientClaim(BaseClaim):
 
     A background task renews the lease. `fdn.Lock` describes the guarantees. This object is both the lock and its hold.
     Tasks may share it: each sees and releases its own hold, and a task without one uses the latest hold.
+    After its own release or failed attempt, a task holds nothing, and `release` returns False.
     """
 
     async def __aenter__(self) -> "ClientClaim":

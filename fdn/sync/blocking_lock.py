@@ -26,6 +26,7 @@ class ClientClaim(BaseClaim):
 
     A thread renews the lease. `fdn.Lock` describes the guarantees. This object is both the lock and its hold.
     Threads may share it: each sees and releases its own hold, and a thread without one uses the latest hold.
+    After its own release or failed attempt, a thread holds nothing, and `release` returns False.
     """
 
     def __enter__(self) -> "ClientClaim":

@@ -202,3 +202,20 @@ async def test_the_hold_of_a_block_keeps_its_token_in_the_next_block(is_client):
 async def test_a_block_may_release_its_hold_early(is_client):
     async with Cluster(1) as cluster, (cluster.client() if is_client else cluster[0]).lock("job") as hold:
         assert await hold.release()
+
+
+@pytest.mark.parametrize("before", ["release", "timeout", "try_acquire"])
+@virtual
+async def test_a_task_whose_attempt_has_ended_releases_no_other_hold(before):
+    async with Cluster(1) as cluster, cluster.client() as client:
+        lock = client.lock("job")
+        if before == "release":
+            await lock.acquire()
+            assert await lock.release()
+        hold = await asyncio.create_task(lock.acquire())
+        if before == "timeout":
+            with pytest.raises(fdn.DeadlineExceeded):
+                await lock.acquire(1)
+        elif before == "try_acquire":
+            assert await lock.try_acquire() is None
+        assert (await lock.release(), await hold.release()) == (False, True)
