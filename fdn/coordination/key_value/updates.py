@@ -103,7 +103,7 @@ class KvUpdater:
             while turn.is_set() and (left_s := began_at + timeout_s - self._clock()) > 0:
                 entry = entry or await self._kv.get(key, timeout=left_s if conflicts else timeout_s)
                 current = initial if entry is None else entry.value
-                new = await self._compute(function, None if current is None else decode(key, current))
+                new = await self.compute(function, None if current is None else decode(key, current))
                 data = encode_kv_value(new, kind, await self._kv._may_omit(timeout_s))
                 if entry is not None:
                     data = with_unknown_fields(key, entry.value, data, kind)
@@ -157,14 +157,15 @@ class KvUpdater:
         # Another process may have written during the gap. `-math.inf` makes `run` read the key again.
         return last._replace(sent_at=-math.inf, turns=0)
 
-    async def _compute(self, function: Callable[[Any], Any], current: Any) -> Any:
+    async def compute(self, function: Callable[[Any], Any], current: Any) -> Any:
+        """Call a program's function, and await its result if necessary."""
         new = function(current)
         if not inspect.isawaitable(new):
             return new
         if self._blocks:
             # Close a coroutine, so that Python does not warn that it was never awaited.
             getattr(new, "close", bool)()
-            raise BadRequest("a blocking client cannot run an `async def` in update", hint="pass a plain function")
+            raise BadRequest("a blocking client cannot run an `async def` here", hint="pass a plain function")
         return await new
 
     def _trip_s(self, sent_at: float) -> float:

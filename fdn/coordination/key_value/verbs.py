@@ -431,7 +431,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
         ends_at = self._port.steady() + limit_s
         if 0 <= limit_s <= _TICK_S:
             row: Row | None = next(iter((await self._read({"key": key}, None))["rows"]), None)
-            if wanted(row):
+            if await self._updates.compute(wanted, row):
                 return row
         since, must_read, cluster_id = 0, True, ""
         while (left_s := ends_at - self._port.steady()) > _TICK_S:
@@ -457,7 +457,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
                     break
                 entries, must_read = [], False
             for entry in entries:
-                if wanted(entry):
+                if await self._updates.compute(wanted, entry):
                     return entry
         raise DeadlineExceeded(f"{key!r} did not reach the wanted state within {limit_s:g} s", hint="wait longer")
 
