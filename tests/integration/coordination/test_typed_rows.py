@@ -55,7 +55,6 @@ WRITES: list[Any] = [
     lambda face, it: face.eventual.map("m").put("k", it),
     lambda face, it: face.eventual.set("s").add(it),
     lambda face, it: face.election("e", value=it).try_acquire(),
-    lambda face, it: face.once("o", lambda: asyncio.sleep(0, [it] if it is None else it)),  # None means no result
 ]
 MISTAKES: list[Any] = [
     lambda kv: kv.txn([fdn.Compare("p", "version", "==", 1)]),

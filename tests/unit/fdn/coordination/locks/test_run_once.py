@@ -2,6 +2,7 @@ import asyncio
 
 import pytest
 
+import fdn
 from fdn.testing import Cluster, virtual
 
 
@@ -37,3 +38,11 @@ async def test_work_without_a_result_runs_once() -> None:
 
         assert [await it.once("tables", work) for it in (client, cluster[0])] == [b"", b""]
         assert runs == [1]
+
+
+@virtual
+async def test_finished_work_is_not_repeated_if_its_result_is_refused():
+    async with Cluster(1) as cluster:
+        with pytest.raises(fdn.BadRequest):
+            await cluster[0].once("migrate", lambda: 42)
+        assert await cluster[0].once("migrate", pytest.fail) == b""
