@@ -91,7 +91,7 @@ class Claimable(Handle):
         if self._blocks.count(task) >= self._holds_max():
             raise BadRequest(
                 f"this task has {self._spec} already, and would wait for itself",
-                hint="release it first; a shared hold cannot be upgraded to an exclusive one",
+                hint="release it first; even a second shared hold queues behind a waiting writer",
             )
         self._blocks.add(block_place(task), hold := await self.acquire())
         return hold if hold._drop_guard is None else await hold.__aenter__()  # a queue's item awaits its tasks
