@@ -52,7 +52,7 @@ def _replicas(node: fdn.Node) -> Iterator[tuple[str, Replica]]:
 def _stream(store: Any, row: LogMetadata) -> bytes:
     log, last = store._find(row.uid)
     events = [(it.last, it.events) for it in store._batches.walk(log, log.base.index, last) if it.events]
-    state = store._items(log)
+    state = store._state(log)
     apply_changes(state, store._changes(log, last)[0])
     return msgspec.msgpack.encode([events, sorted(state.items())])
 
