@@ -63,6 +63,7 @@ async def flood(send, target, padding=PADDING, **options) -> int:
     raise AssertionError("the queues have no limit")
 
 
+@pytest.mark.long(keep_one_in=5)
 @pytest.mark.parametrize("verb", ["cast", "publish"])
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("kind", ["member", "client"])
@@ -140,6 +141,7 @@ async def test_a_plain_client_gets_the_capacity_of_a_flow_and_then_back_pressure
             assert hung.numbers == list(range(accepted))
 
 
+@pytest.mark.long(keep_one_in=5)
 @pytest.mark.parametrize("verb", ["cast", "publish"])
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("kind", ["member", "client"])
@@ -378,6 +380,7 @@ async def test_a_healed_cut_delivers_no_message_that_the_client_has_overtaken(ve
         assert receiver.numbers[-1] == 89
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("verb", ["cast", "publish"])
 @pytest.mark.parametrize("next_node", ["n1", "n2"])
 @virtual

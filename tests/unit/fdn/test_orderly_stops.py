@@ -59,6 +59,7 @@ async def restart_all(cluster: Cluster) -> None:
         await cluster.start(name)
 
 
+@pytest.mark.long(keep_one_in=7)
 @pytest.mark.parametrize("delivery", ["at_most_once", "at_least_once"])
 @pytest.mark.parametrize("queue", ["", "workers"])
 @pytest.mark.parametrize("publisher_at", ["n1", "n2"])
@@ -192,6 +193,7 @@ async def test_the_restart_of_the_only_node_loses_nothing_that_a_client_has_sent
         assert got == sent
 
 
+@pytest.mark.long(keep_one_in=11)
 @pytest.mark.parametrize("kind", ["cast", "publish", "call"])
 @pytest.mark.parametrize("down_s", [0.5, 2, 3, 10, 20])
 @virtual

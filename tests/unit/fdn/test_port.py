@@ -65,6 +65,7 @@ def test_each_request_has_its_prefix_a_name_of_its_own_and_a_type_that_can_be_re
             msgspec.inspect.type_info(kind)
 
 
+@pytest.mark.long
 @virtual
 async def test_a_node_replies_to_every_declared_request():
     async with Cluster(1) as cluster:

@@ -59,6 +59,7 @@ async def send_all(send, count, padding=DOCUMENT, **options):
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.long(keep_one_in=13)
 @pytest.mark.parametrize(
     ("verb", "sender", "receiver", "options"),
     [
@@ -82,6 +83,7 @@ async def test_a_sender_waits_for_runs_that_outlast_its_default_timeout(verb, se
         assert worker.seen == list(range(220))
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("sender", ["n0", "n1", "c0", "c1"])
 @pytest.mark.parametrize("run_s", [3, 1000])
 @virtual
@@ -107,6 +109,7 @@ async def test_progress_extends_no_timeout_that_the_program_has_written(limit):
         worker.hurry.set()
 
 
+@pytest.mark.long(keep_one_in=5)
 @pytest.mark.parametrize(
     ("verb", "places"),
     [("cast", "n1 n2"), ("cast", "n1 n1"), ("cast", "c1 n2"), *(("publish", it) for it in ("n1 n2", "n1 n0", "n0 n0"))],
@@ -161,6 +164,7 @@ async def test_a_working_client_misses_nothing_of_a_burst_and_frees_its_publishe
         await until(lambda: worker.seen == list(range(40)))
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(("sender", "queue"), [("n0", ""), ("n0", "workers"), ("n1", "")])
 @virtual
 async def test_no_newer_event_displaces_an_at_least_once_event_of_a_busy_client(sender, queue):
@@ -173,6 +177,7 @@ async def test_no_newer_event_displaces_an_at_least_once_event_of_a_busy_client(
         await until(lambda: worker.seen[:3000] == list(range(3000)))
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("sender", ["n0", "n1"])
 @pytest.mark.parametrize("queue", ["", "workers"])
 @virtual
@@ -198,6 +203,7 @@ async def test_a_client_that_iterates_slowly_shows_its_progress():
         await sending
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize(("sender", "options"), [("n0", {}), ("n1", {}), ("c0", {}), ("n1", ACKNOWLEDGED)], ids=str)
 @virtual
 async def test_small_casts_wait_for_a_client_whose_queue_is_short(sender, options, monkeypatch):
@@ -212,6 +218,7 @@ async def test_small_casts_wait_for_a_client_whose_queue_is_short(sender, option
         assert worker.seen == list(range(4000))
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize(
     ("sender", "options", "is_silent"),
     [
@@ -234,6 +241,7 @@ async def test_casts_to_a_hung_client_raise_nothing_within_its_window_of_bytes(s
         await until(lambda: worker.seen == list(range(500)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("verb", "options"), [("cast", {}), ("publish", ACKNOWLEDGED)], ids=str)
 @pytest.mark.parametrize("is_client", [False, True])
 @virtual
@@ -265,6 +273,7 @@ async def test_at_least_once_casts_that_wait_for_a_closed_client_go_to_its_succe
 # -- cycles
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("verb", "places", "options"),
     [

@@ -134,6 +134,7 @@ def refuse(*_, **__):
     raise fdn.Overloaded("this node is full")
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("readers", [1, 2])
 @pytest.mark.parametrize("remedy", ["space", "restart"])
 @virtual

@@ -18,6 +18,7 @@ def test_the_blob_arrives_whole_each_time() -> None:
     assert said[0] == "frames: creating the blob"
 
 
+@pytest.mark.long
 def test_the_blob_arrives_whole_over_connections_that_are_cut() -> None:
     result = measure_blob(BlobPlan(size=24_000_000, times=1, cuts=2))
     for way in ("frames", "shared"):

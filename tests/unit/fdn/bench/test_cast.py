@@ -1,9 +1,12 @@
 import json
 
+import pytest
+
 from fdn.bench.cast import measure_cast
 from fdn.bench.plan import ROUNDS, Plan
 
 
+@pytest.mark.long
 def test_nothing_is_lost_and_everything_is_reported() -> None:
     said: list[str] = []
     result = measure_cast(Plan(size=10, count=1000, duration_s=0.05, say=said.append, keys=True))

@@ -60,6 +60,7 @@ def test_the_wait_for_missing_messages_is_bounded() -> None:
         assert receiver.request("tally", 120.0, expected=1)["received"] == 0
 
 
+@pytest.mark.long
 @needed
 def test_the_erlang_worker_shares_our_monotonic_clock() -> None:
     with erlang.pair() as (receiver, _):

@@ -1,11 +1,14 @@
 import json
 from typing import Any
 
+import pytest
+
 from fdn.bench.event_nodes import FORMS
 from fdn.bench.events import EventContestant, EventPlan, EventRound, measure_events, one_round, report
 from fdn.bench.plan import ROUNDS
 
 
+@pytest.mark.long
 def test_nothing_is_lost_and_everything_is_reported() -> None:
     said: list[str] = []
     result = measure_events(EventPlan(size=10, count=200, duration_s=0.05, subscribers=(1, 3), say=said.append))

@@ -5,6 +5,7 @@ import pytest
 from fdn.bench.kv import KvPlan, measure_kv
 
 
+@pytest.mark.long
 def test_writes_are_counted_beside_etcd_where_it_is() -> None:
     result = measure_kv(KvPlan(voters=1, duration_s=0.25, in_flight=8))
     assert json.dumps(result)  # as the command prints it

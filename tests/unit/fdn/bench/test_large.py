@@ -1,9 +1,12 @@
 import json
 from typing import Any
 
+import pytest
+
 from fdn.bench.large import KINDS, LargePlan, measure_large, rows
 
 
+@pytest.mark.long
 def test_nothing_is_lost_and_everything_is_reported() -> None:
     said: list[str] = []
     sizes = (65_536, 1_000_000)

@@ -10,6 +10,7 @@ from fdn.bench.load import LoadPlan, measure_load
 pytestmark = pytest.mark.timeout(240)  # a busy machine starts processes slowly
 
 
+@pytest.mark.long
 def test_everything_is_measured() -> None:
     said: list[str] = []
     plan = LoadPlan(nodes=2, duration_s=0.2, rounds=1, bulk_size=100_000, bulk_mb_s=10.0, say=said.append)

@@ -7,6 +7,7 @@ from fdn.bench import etcd
 from fdn.bench.lock import LockPlan, measure_lock
 
 
+@pytest.mark.long
 @pytest.mark.timeout(240)
 @pytest.mark.slow
 def test_a_cluster_of_one_is_measured(tmp_path: Path) -> None:

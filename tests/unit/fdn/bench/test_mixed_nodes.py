@@ -8,6 +8,7 @@ from fdn.bench.worker import BenchProcess
 RATE, SECONDS = 100.0, 0.25
 
 
+@pytest.mark.long
 def test_round_trips_on_coordination_whatever_data_does() -> None:
     endpoint = "tcp://127.0.0.1:0"
     with (

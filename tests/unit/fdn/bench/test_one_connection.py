@@ -7,6 +7,7 @@ from fdn.bench.worker import BenchProcess
 RATE, SECONDS = 200.0, 0.25
 
 
+@pytest.mark.long
 def test_round_trips_share_the_connection_with_everything_else() -> None:
     with (
         BenchProcess("b0-receiver", endpoint="tcp://127.0.0.1:*") as receiver,

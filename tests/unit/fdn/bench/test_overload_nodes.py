@@ -12,7 +12,7 @@ def test_work_uses_the_processor() -> None:
     assert time.thread_time() - used >= 0.02
 
 
-@pytest.mark.long(keep_one_in=2)
+@pytest.mark.long
 @pytest.mark.parametrize("handler", ["def", "async"])
 def test_every_request_is_accounted_for(handler: str) -> None:
     with (

@@ -1,11 +1,14 @@
 import asyncio
 import types
 
+import pytest
+
 from fdn.bench.balance import cluster
 from fdn.bench.service_nodes import SLICE_S, _calls
 from fdn.testing import virtual
 
 
+@pytest.mark.long
 def test_instances_take_the_configured_time() -> None:
     asked = {"rate": 100.0, "seconds": 0.5, "deadline_s": 2.0, "seed": 1}
     with cluster(2, work_s=0.001, workers=2) as (instances, caller):

@@ -1,8 +1,11 @@
 import json
 
+import pytest
+
 from fdn.bench.shared import KINDS, SharedPlan, measure_shared
 
 
+@pytest.mark.long
 def test_nothing_is_lost_and_everything_is_reported() -> None:
     said: list[str] = []
     plan = SharedPlan(

@@ -1,9 +1,12 @@
 import json
 
+import pytest
+
 from fdn.bench.plan import ROUNDS, Plan
 from fdn.bench.stream import measure_stream
 
 
+@pytest.mark.long
 def test_every_item_is_counted_and_everything_reported() -> None:
     said: list[str] = []
     rounds = 3 * ROUNDS

@@ -1,7 +1,10 @@
+import pytest
+
 from fdn.bench.stream_nodes import KINDS
 from fdn.bench.worker import BenchProcess
 
 
+@pytest.mark.long
 def test_each_item_arrives_however_it_is_read() -> None:
     with (
         BenchProcess("stream-server", endpoint="tcp://127.0.0.1:0") as server,

@@ -1,3 +1,5 @@
+import pytest
+
 from fdn.bench.switching import SequenceChecker, switch_under_traffic
 from fdn.settings import OverlaySettings
 from tests.unit.fdn.harness import World, virtual
@@ -14,6 +16,7 @@ def test_lost_duplicated_and_reordered_messages_are_counted():
     assert ledger.lost({WAY: 6, ("cast", "b", "a"): 2}) == 3
 
 
+@pytest.mark.long
 @virtual
 async def test_nothing_is_lost_while_the_topology_changes():
     async with World(seed=9) as world:

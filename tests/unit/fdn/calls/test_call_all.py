@@ -99,6 +99,7 @@ async def test_a_killed_node_has_an_error_under_its_name(is_client):
         assert results == {"n1": "done", "n2": "done"}
 
 
+@pytest.mark.long(keep_one_in=6)
 @on_node_and_client
 @pytest.mark.parametrize("seed", range(3))
 @virtual
@@ -185,6 +186,7 @@ async def test_the_permission_to_call_is_enough_and_is_needed(tmp_path):
         assert not ran
 
 
+@pytest.mark.long
 @virtual
 async def test_a_node_reaches_the_members_that_are_not_its_neighbours():
     async with Cluster(12, topology="hyparview") as cluster:

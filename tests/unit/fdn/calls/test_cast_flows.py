@@ -15,6 +15,7 @@ async def instances(cluster, *receivers):
     return receivers
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("count", [1, 2])
 @pytest.mark.parametrize("pin", ["key", "node"])
 @pytest.mark.parametrize("padding", [b"", PADDING], ids=["idle", "full"])

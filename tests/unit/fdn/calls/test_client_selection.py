@@ -50,6 +50,7 @@ def assert_in_order_at_one_client(seen: dict) -> None:
     assert all(len({client for _, client in runs}) == 1 for runs in seen.values())
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("node", ["n1", "n2"])
 @virtual

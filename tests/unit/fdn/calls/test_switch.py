@@ -75,6 +75,7 @@ async def test_plain_messages_cost_no_task_and_are_counted(place):
             assert (counts[f"call.{way}"], counts[f"cast.{way}"]) == (502, 500)
 
 
+@pytest.mark.long(keep_one_in=3)
 @everywhere
 @pytest.mark.parametrize("options", [{"key": "k"}, {"retry": 3}, {"key": b"k", "retry": 0, "headers": {"a": "b"}}])
 @virtual

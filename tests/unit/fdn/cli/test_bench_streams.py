@@ -2,7 +2,10 @@ import json
 import subprocess
 import sys
 
+import pytest
 
+
+@pytest.mark.long
 def test_a_short_run_keeps_every_event_through_sigkill(tmp_path):
     options = ["--no-peer", "--duration", "50ms", "--in-flight", "4", "--events", "3000", "--folder", tmp_path]
     command = [sys.executable, "-m", "fdn", "bench", "streams", "--json", *options]

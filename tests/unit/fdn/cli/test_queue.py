@@ -18,6 +18,7 @@ def test_a_command_for_each_item(agreed: fdn.sync.Node, capfd: pytest.CaptureFix
     assert run(["queue", "run", "cli", "--wait", "0", "--", "true"]) == 8
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(
     ("value", "failures"), [(b"x" * 131_063, 0), (b"a\0b", 0), (b"x" * 131_062, 2)], ids=["large", "zero", "fails"]
 )

@@ -59,6 +59,7 @@ def doctor(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) 
     return Doctor(capsys, monkeypatch)
 
 
+@pytest.mark.long
 def test_keys_that_are_in_order(doctor: Doctor):
     for name in ("secret key", "secrets of others", "authorisation", "ends of authorisations", "rotated keys"):
         assert doctor.says(name)["verdict"] == "ok"
@@ -141,6 +142,7 @@ def test_an_audit_log_without_keys(doctor: Doctor):
     doctor.finds("configuration", "fail", "without keys every peer is accepted", "name a key_file too")
 
 
+@pytest.mark.long
 def test_a_data_folder_that_others_can_read(doctor: Doctor):
     Path("data").mkdir(mode=0o755)
     doctor.set(FDN_DATA_DIR="data")
@@ -149,6 +151,7 @@ def test_a_data_folder_that_others_can_read(doctor: Doctor):
     assert doctor.says("data folder")["verdict"] == "ok"
 
 
+@pytest.mark.long
 def test_a_network_without_keys(doctor: Doctor):
     doctor.set(FDN_KEY_FILE="", FDN_BIND="tcp://0.0.0.0:7400", FDN_ADVERTISE="10.0.0.5")
     doctor.finds("configuration", "fail", "0.0.0.0", "give it a key_file")

@@ -33,6 +33,7 @@ async def test_a_backlog_runs_once_through_the_stop_of_the_clients_node(nodes, q
         assert [number for number, _ in seen] == list(range(100))
 
 
+@pytest.mark.long
 @virtual
 async def test_a_drain_finishes_the_flushed_casts_that_wait_at_their_senders_node():
     limits = {

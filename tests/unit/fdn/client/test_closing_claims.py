@@ -41,6 +41,7 @@ async def assert_free(cluster, client, make, job):
     assert not client._background
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("kind", HOLDS)
 @pytest.mark.parametrize("end", ["cancel", "cancel a group", "cancel with clean-up", "return", "cancel the release"])
 @virtual
@@ -210,6 +211,7 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["cancel, close", "cancel, yield, close", "close", "cancel", "cancel, yield"])
 def test_the_exit_prints_nothing(agreeing, end):

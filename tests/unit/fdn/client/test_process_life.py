@@ -165,6 +165,7 @@ node.stop()
 """
 
 
+@pytest.mark.long
 def test_a_node_starts_in_dictconfig_survives_chdir_and_lets_a_child_leave_durable_subscriptions(tmp_path):
     assert run(HOSTS_A_NODE, str(tmp_path)) == "0 1 []\n"
 

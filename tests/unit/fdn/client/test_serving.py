@@ -51,6 +51,7 @@ def test_a_job_without_a_waiting_caller_is_not_begun():
     assert late.over
 
 
+@pytest.mark.long
 def test_the_queue_is_bounded():
     service = ServedName("x", 1)
     jobs = [job(service, number) for number in range(WAITING_MAX)]

@@ -26,6 +26,7 @@ async def payloads(subscription):
     return [event.payload for event in await unread(subscription)]
 
 
+@pytest.mark.long
 @virtual
 async def test_ten_thousand_subscriptions_share_one_until_the_last_has_closed():
     async with Cluster(1) as cluster, cluster.client() as client:
@@ -82,6 +83,7 @@ async def test_a_stuck_reader_delays_no_other_and_counts_its_losses(count, size,
         assert 0 < events[0].missed == stuck.dropped == count - len(events)
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("capacity", [131_072, 8192])
 @virtual
 async def test_at_least_once_events_wait_for_a_slow_reader(capacity, monkeypatch):

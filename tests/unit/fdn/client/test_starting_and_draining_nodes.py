@@ -99,6 +99,7 @@ async def founded() -> AsyncIterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.long(keep_one_in=5)
 @each_kind
 @with_and_without_app
 @virtual
@@ -149,6 +150,7 @@ async def test_a_node_that_is_slow_after_its_join_serves_its_clients(kind, monke
         await starting
 
 
+@pytest.mark.long(keep_one_in=3)
 @each_kind
 @virtual
 async def test_a_node_in_its_lifespan_serves_its_clients_before_its_own_app(kind):
@@ -174,6 +176,7 @@ async def test_a_node_in_its_lifespan_serves_its_clients_before_its_own_app(kind
         await starting
 
 
+@pytest.mark.long(keep_one_in=3)
 @each_kind
 @with_and_without_app
 @virtual

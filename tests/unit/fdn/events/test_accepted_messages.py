@@ -31,6 +31,7 @@ async def receive(node, seconds, **options):
     return done
 
 
+@pytest.mark.long(keep_one_in=4)
 @VERBS
 @pytest.mark.parametrize(("deadline_s", "handled"), [(None, 3), (9, 1)])
 @virtual

@@ -119,6 +119,7 @@ async def test_missed_counts_the_events_that_skip_a_frozen_node(queue):
         assert subscription.dropped == 140 - len(events) > 0
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(("trouble", "size", "seconds"), [("cut", 3, 12), ("cut", 5, 3), ("crash", 3, 12)])
 @virtual
 async def test_on_gap_runs_after_a_cut_between_nodes_although_no_further_event_comes(trouble, size, seconds):

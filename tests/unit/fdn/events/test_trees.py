@@ -56,6 +56,7 @@ async def test_all_hear_all_once_in_order_and_nobody_connects_to_everybody():
         assert max([await links(node) for node in nodes]) <= 2 * 3  # both ends of a link dial
 
 
+@pytest.mark.long
 @virtual
 async def test_one_member_of_a_group_gets_it():
     async with World() as world:

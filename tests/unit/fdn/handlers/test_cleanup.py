@@ -177,6 +177,7 @@ async def test_a_lifespan_may_read_a_stream_of_its_own_node_until_it_ends():
         assert got == []
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("server", ["node", "client"])
 @pytest.mark.parametrize("handler", [ticking, waiting, decorated(ticking), decorated(waiting)])
 @pytest.mark.parametrize("error", [None, RuntimeError("not saved"), fdn.Unreachable("not saved")])

@@ -248,6 +248,7 @@ async def test_a_holdup_is_named_although_the_clients_first_report_has_missed_it
         hang.end()
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("other", ["none", "here", "elsewhere"])
 @virtual
 async def test_a_slow_client_is_named_while_it_holds_up_other_subscribers(other, monkeypatch, caplog):

@@ -84,6 +84,7 @@ def start():
         process.wait()
 
 
+@pytest.mark.long(keep_one_in=5)
 @pytest.mark.parametrize("program", [NODE, PARENT], ids=["node", "parent"])
 @pytest.mark.parametrize(("on_terminal", "unbuffered"), [(True, ""), (False, ""), (False, "1")])
 def test_a_drain_may_print_without_a_reader(start, program, on_terminal, unbuffered):

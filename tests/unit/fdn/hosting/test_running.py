@@ -183,6 +183,7 @@ def test_two_sigterms_at_once_drain_an_app() -> None:
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("nohup", [False, True])
 def test_an_app_ends_with_its_terminal_unless_nohup_is_used(nohup: bool) -> None:
     """It would hold its ports, and nobody would see it."""
@@ -255,6 +256,7 @@ app.run()
 """
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize(
     "blocker",
     [

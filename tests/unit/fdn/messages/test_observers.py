@@ -100,6 +100,7 @@ CASES = [
 ]
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("setup", ["alone", "broken", "several", "intercepted"])
 @virtual
 async def test_every_message_begins_and_ends_once_on_each_side(setup, caplog):

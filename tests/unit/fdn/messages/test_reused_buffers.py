@@ -57,6 +57,7 @@ class Waiting(fdn.Interceptor):
         return result
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("interceptors", [[], [Waiting()]])
 @virtual

@@ -132,6 +132,7 @@ async def drained(stream):
     return [it async for it in stream]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("interceptors", [[], [Passing()]])
 @virtual
 async def test_an_error_counts_against_the_handler_from_whose_own_call_it_escapes(interceptors):
@@ -197,6 +198,7 @@ async def test_a_bad_request_stream_is_the_callers_fault():
             assert (service, counted(cluster, service)) == (service, 0)
 
 
+@pytest.mark.long
 @virtual
 async def test_the_problems_and_the_pages_name_the_guilty_service_of_a_chain():
     async with Cluster(2, app=app) as cluster:

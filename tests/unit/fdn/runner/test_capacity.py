@@ -105,6 +105,7 @@ async def test_calls_that_hang_get_no_healthy_call_refused(kind: str):
             assert ends[3:] == [None] * 7
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("limit", [1, 3])
 @virtual
 async def test_the_nodes_limit_holds_for_all_names_and_waiting_parents_lend_their_slots(limit: int):

@@ -122,6 +122,7 @@ async def test_a_copy_that_starts_alone_deletes_nothing_by_its_own_clock():
         assert await cluster[0].kv.get("offer") is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("last", ["n1", "worker"])
 @virtual
 async def test_a_node_keeps_the_clusters_time_after_the_other_state_nodes_have_left(last):
@@ -140,7 +141,7 @@ async def test_a_node_keeps_the_clusters_time_after_the_other_state_nodes_have_l
                 await asyncio.sleep(3)
 
 
-@pytest.mark.long(keep_one_in=2)
+@pytest.mark.long
 @pytest.mark.parametrize("restarts", [False, True])
 @virtual
 async def test_a_lone_node_goes_on_after_its_clock_is_corrected(tmp_path, restarts):
@@ -177,7 +178,7 @@ async def test_a_lone_node_goes_on_after_its_clock_is_corrected(tmp_path, restar
         assert len(list((tmp_path / "backups").glob(f"*-{cluster.now:%Y%m%d}T*.fdn"))) >= 2
 
 
-@pytest.mark.long(keep_one_in=2)
+@pytest.mark.long
 @pytest.mark.parametrize("skew_s", [-YEAR_S, YEAR_S])
 @virtual
 async def test_two_of_three_nodes_find_the_wrong_clock_after_a_restart(skew_s):
@@ -226,6 +227,7 @@ def test_a_wrong_time_moves_to_the_middle_of_the_round_trip_and_a_right_one_stay
     assert offset_between(10, 12, known_s) == offset_s
 
 
+@pytest.mark.long
 @virtual
 async def test_replies_alarms_and_retention_ignore_the_wrong_clock_of_any_node():
     """Each clock is wrong in turn, so the test meets the holder and the leaders wherever they are."""

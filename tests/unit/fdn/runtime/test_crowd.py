@@ -30,6 +30,7 @@ def accusations(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [it.getMessage() for it in caplog.records if getattr(it, "status", "") in ("suspect", "dead")]
 
 
+@pytest.mark.long
 @virtual
 async def test_a_join_storm_outgrows_the_mesh_with_few_links_and_still_notices_deaths(caplog):
     caplog.set_level(logging.INFO, "fdn.runtime.membership.member_facts")

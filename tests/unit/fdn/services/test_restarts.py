@@ -193,7 +193,7 @@ async def keep_reading(name, read, wrong, interval_s):
         await asyncio.sleep(interval_s)
 
 
-@pytest.mark.long(keep_one_in=6)
+@pytest.mark.long
 @pytest.mark.parametrize("user", ["client", "member", "client of a member"])
 @pytest.mark.parametrize("count", [1, 3])
 @virtual
@@ -245,6 +245,7 @@ async def test_a_closed_part_does_not_answer_from_its_emptied_state(part, reques
         assert raised.value.retryable
 
 
+@pytest.mark.long
 @virtual
 async def test_the_only_node_does_not_deny_a_section_that_its_app_has_yet_to_declare(slow_steps):
     wrong = set()

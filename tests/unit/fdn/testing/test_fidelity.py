@@ -75,6 +75,7 @@ async def test_a_thread_reads_the_clusters_time():
         assert await asyncio.to_thread(lambda: cluster.now) == cluster.now
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("count", [3, 5])
 @virtual
 async def test_the_end_of_a_healthy_cluster_logs_no_warning(count, caplog):
@@ -95,6 +96,7 @@ async def test_the_end_of_a_healthy_cluster_logs_no_warning(count, caplog):
     assert warnings_of(caplog) == []
 
 
+@pytest.mark.long
 @under_faults(seed=0, only=[2, 6])
 async def test_no_task_is_blamed_for_injected_crashes():
     app = fdn.App()
@@ -167,6 +169,7 @@ async def test_a_kill_spares_the_tasks_of_clients_and_the_reader_of_a_shared_que
         assert not any(it.done() for it in tasks)
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("how", ["kill", "crash"])
 @pytest.mark.parametrize("place", ["task", "service", "own service", "background"])
 @pytest.mark.parametrize("wrap", [lambda it: it, asyncio.gather, asyncio.shield])

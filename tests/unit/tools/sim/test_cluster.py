@@ -26,7 +26,7 @@ _PLAY = "import sys; from tools.sim.command import play; sys.exit(play(sys.argv[
 def simulate(*arguments, hash_seed="0"):
     command = [sys.executable, "-c", _PLAY, "cluster", "--json", "--jobs", "1", *arguments]
     environment = os.environ | {"PYTHONHASHSEED": hash_seed}
-    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=220, check=False)
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=420, check=False)
     return json.loads(done.stdout or "null"), done.stderr
 
 
@@ -39,6 +39,7 @@ def test_each_workload_holds_under_faults(features):
     assert {"reset", "restart"} <= {*summary["faults"]}
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("feature", [name for name in WORKLOADS if name not in DRAWN])
 def test_each_drill_holds(feature):
     seeds = str(len(WORKLOADS[feature].DRILLS))
@@ -66,6 +67,7 @@ def test_a_restore_takes_whole_seeds_and_changes_no_other_seed(options, restores
 
 
 @pytest.mark.skipif("stops" not in DEFAULT_KINDS, reason="the kind runs only on request")
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("seed", [0, 1, 9])
 def test_orderly_stops_lose_nothing(seed):
     summary, errors = simulate("--seed", str(seed), "--kinds", "stops", "--no-shrink")

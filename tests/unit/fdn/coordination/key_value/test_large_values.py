@@ -50,6 +50,7 @@ async def test_a_late_watcher_loses_only_old_large_values_and_is_notified():
             )
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize(("keys", "value"), [(30, LARGE), (2500, bytes(8000))], ids=["large values", "many keys"])
 @virtual
 async def test_a_watcher_gets_a_revision_that_exceeds_one_message(keys, value):

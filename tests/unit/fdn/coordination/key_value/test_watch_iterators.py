@@ -102,6 +102,7 @@ async def test_a_watch_misses_and_repeats_nothing_around_cancelled_reads(is_clie
         assert await anext(changes, None) is None
 
 
+@pytest.mark.long(keep_one_in=2)
 @faces
 @virtual
 async def test_a_quiet_watch_whose_reads_all_time_out_stays_within_the_history(is_client):

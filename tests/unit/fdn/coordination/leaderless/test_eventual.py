@@ -170,6 +170,7 @@ async def test_replicas_that_fill_at_once_converge_or_warn(each, converges, capl
         assert ("the replicas differ" in caplog.text) != converges
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("absence", ["stop", "partition"])
 @virtual
 async def test_a_long_absence_restores_no_removed_entry_and_loses_no_change(absence):

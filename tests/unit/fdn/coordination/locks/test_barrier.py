@@ -92,6 +92,7 @@ async def test_a_meeting_took_place_whether_or_not_that_is_heard_of(monkeypatch:
         assert meetings[0] == meetings[1]
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("ending", ["timeout", "cancellation"])
 @pytest.mark.parametrize("face", ["node", "client"])
 @virtual

@@ -43,6 +43,7 @@ async def wait_for_line(handle: Any, held: int, waits: int) -> None:
             await asyncio.sleep(0.1)
 
 
+@pytest.mark.long(keep_one_in=3)
 @FACES
 @pytest.mark.parametrize("has_entered", [True, False], ids=["waiting", "entering"])
 @virtual
@@ -64,6 +65,7 @@ async def test_a_barrier_counts_a_retrying_participant_once(face, has_entered):
             assert await other.wait() == await retry
 
 
+@pytest.mark.long(keep_one_in=3)
 @FACES
 @pytest.mark.parametrize("kind", CLAIMS)
 @virtual

@@ -33,6 +33,7 @@ def disconnect(cluster, client):
         cluster.cut(client, node)
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("role", ["leader", "voter"])
 @pytest.mark.parametrize("restarts", [False, True])
 @virtual
@@ -49,6 +50,7 @@ async def test_a_barrier_does_not_count_a_dead_member(role, restarts):
             assert rounds[0] == rounds[1]
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("fault", ["none", "leader", "own node"])
 @virtual
 async def test_a_barrier_waits_for_a_disconnected_client_until_it_returns(fault):

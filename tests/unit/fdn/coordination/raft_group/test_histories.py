@@ -67,6 +67,7 @@ async def check_that_it_follows(cluster, name, new):
     assert (len(await node.kv.list("new/")), len(await node.kv.list("late/"))) == (new, 0)
 
 
+@pytest.mark.long(keep_one_in=7)
 @pytest.mark.parametrize(
     ("before", "after", "late", "new", "is_stamped"),
     [

@@ -11,6 +11,7 @@ from tests.unit.fdn.coordination.raft_group.test_rollback import crash, restore
 from tests.unit.fdn.coordination.voters import in_role
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(("is_restored", "idle_s", "new"), [(True, 1, 1), (True, 35, 60), (False, 35, 1)])
 @virtual
 async def test_a_watch_misses_no_change_in_silence(tmp_path, is_restored, idle_s, new):
@@ -65,6 +66,7 @@ async def test_a_watch_leaves_a_replaced_leader_before_that_is_declared_dead(fau
         await cluster.recover()
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("new", [1, 60])
 @virtual
 async def test_a_new_watch_ends_and_a_wait_goes_on_in_an_older_store(tmp_path, new):

@@ -35,6 +35,7 @@ async def test_three_idle_voters_exchange_a_quarter_of_the_heartbeats_and_no_pro
         assert not sent[DETOUR]
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(("fault", "limit_s"), [("kill", 0.1), ("pause", 0.35), ("partition", 0.35)])
 @pytest.mark.parametrize("phase_s", [0.0, 0.57])
 @virtual

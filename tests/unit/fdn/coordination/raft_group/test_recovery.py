@@ -56,6 +56,7 @@ def test_an_invalid_data_directory_is_refused(tmp_path: Path) -> None:
         pass
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("how", ["passed", "--into"])
 @virtual
 async def test_a_recovery_keeps_a_stream_whose_last_copy_is_on_another_survivor(how: str) -> None:

@@ -159,6 +159,7 @@ async def test_a_restored_node_that_has_led_alone_yields_when_it_meets_the_voter
         )
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(("before", "after", "writes"), [(0, 0, 60), (1, 0, 1), (0, 3, 150)])
 @virtual
 async def test_neither_a_restart_nor_a_snapshot_hides_that_a_node_has_led_alone(tmp_path, before, after, writes):

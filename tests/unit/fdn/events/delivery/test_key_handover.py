@@ -17,6 +17,7 @@ async def publish(publisher, numbers):
         await asyncio.sleep(0.01)
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("end", ["drain", "close"])
 @pytest.mark.parametrize(("publisher", "successor"), [(0, 0), (1, 0), (0, 1), (1, 2)])
 @virtual

@@ -107,6 +107,7 @@ async def test_the_sender_logs_them_if_the_new_process_has_no_handler(form, capl
     assert lost(caplog) == len(NUMBERS)
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("form", ["group", "cast"])
 @virtual
 async def test_another_member_takes_them_during_a_long_start(form):

@@ -105,7 +105,7 @@ async def test_members_are_selected_and_arguments_are_checked():
                 await node.ask_all(**{"request": "fdn.node.ping", name: value})
 
 
-@pytest.mark.long(keep_one_in=2)
+@pytest.mark.long
 @pytest.mark.parametrize("topology", ["hyparview", "client-server"])
 @virtual
 async def test_members_without_a_link_to_the_requesting_node_reply(topology):

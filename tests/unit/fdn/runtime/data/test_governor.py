@@ -102,7 +102,7 @@ async def test_no_more_is_in_flight_than_the_receiver_processes_in_a_moment():
         following.cancel()
 
 
-@pytest.mark.long(keep_one_in=2)
+@pytest.mark.long
 @virtual
 @pytest.mark.parametrize("adapt", ["on", "off"])
 async def test_off_measures_only(adapt: str):

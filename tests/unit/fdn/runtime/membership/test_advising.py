@@ -1,5 +1,7 @@
 import asyncio
 
+import pytest
+
 from fdn.runtime.diagnostics.facts import TopologyRecommended
 from fdn.settings import OverlaySettings
 from fdn.topologies.advisor import AdvisorSettings
@@ -14,6 +16,7 @@ def make_meshes_dear(world: World) -> None:
         node._control.advisor._core._settings = AdvisorSettings(peer_us=1e6, active_max=3)
 
 
+@pytest.mark.long
 @virtual
 async def test_a_cluster_follows_the_advisor_only_where_that_is_set():
     for automatic in (False, True):

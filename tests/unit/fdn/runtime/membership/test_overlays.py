@@ -91,6 +91,7 @@ def test_a_member_that_leaves_is_gone_for_all_and_never_dialled_again(topology: 
     scenario()
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("topology", ["hyparview", "client-server"])
 def test_a_new_service_is_known_everywhere_at_once(topology: str):
     @virtual
@@ -291,6 +292,7 @@ async def test_the_requester_of_a_change_learns_at_once_that_its_leader_died():
         assert asyncio.get_running_loop().time() - began < 10  # of virtual time
 
 
+@pytest.mark.long
 @virtual
 async def test_a_cluster_changes_its_topology_and_reports_it():
     async with World(seed=7) as world:

@@ -12,6 +12,7 @@ from tests.unit.fdn.services.alerts.watching import ask, watched
 from tools.soaks.webhook import receiving
 
 
+@pytest.mark.long
 @virtual
 async def test_a_failing_output_is_retried_alone_and_in_order_until_retry_s():
     with receiving() as manager:

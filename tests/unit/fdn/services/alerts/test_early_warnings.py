@@ -46,7 +46,7 @@ async def test_filling_queues_are_announced_before_they_are_full_and_a_burst_is_
         assert not (await watch(cluster, "backlog_filling", 3, lambda _: asyncio.sleep(0)))[-1]
 
 
-@pytest.mark.long(keep_one_in=3)
+@pytest.mark.long
 @virtual
 @pytest.mark.parametrize("rise_s", [0.001, 0.008, 0])  # of the round trip, in a second
 async def test_a_link_that_gets_slower_is_announced_in_time_or_at_its_limit_and_a_long_one_is_not(rise_s):

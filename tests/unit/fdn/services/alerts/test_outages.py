@@ -38,6 +38,7 @@ def test_a_node_that_left_or_was_replaced_is_not_gone():
     assert [each.subject for each in gone_nodes(members_by_name(view), 0)] == ["n2", "n9"]
 
 
+@pytest.mark.long
 @virtual
 async def test_a_withdrawn_service_is_gone_only_if_it_is_called_and_stays_gone_until_closed():
     async with watched(1) as (cluster, hook):
@@ -56,6 +57,7 @@ async def test_a_withdrawn_service_is_gone_only_if_it_is_called_and_stays_gone_u
         assert await states(node) == {}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_killed", [True, False])
 @virtual
 async def test_a_silenced_node_raises_no_notification_about_the_redundancy_that_it_takes_away(is_killed):

@@ -22,6 +22,7 @@ def readiness(url):
             return error.code
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("unready", "disk_hangs"), [(False, False), (True, True)])
 def test_all_readers_show_a_parts_problem_and_only_an_own_inability_fails_readiness(
     monkeypatch, capsys, unready, disk_hangs

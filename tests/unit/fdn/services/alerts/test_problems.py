@@ -75,6 +75,7 @@ async def test_an_error_share_is_the_present_one_everywhere_and_ends_with_the_er
         assert (await overview(node))["status"]["sentence"] == "All is well: 1 node, 1 service."
 
 
+@pytest.mark.long
 @virtual
 async def test_the_share_of_a_failing_subscription_counts_its_window_and_all_nodes():
     app, broken = fdn.App("shop"), set()
@@ -156,6 +157,7 @@ async def test_a_node_that_has_just_started_does_not_judge_the_other_replicas(tm
         assert "stream_majority:orders" in await ids(node)
 
 
+@pytest.mark.long
 @virtual
 async def test_background_work_that_stands_still_is_listed_until_it_moves(tmp_path):
     app, faults = fdn.App("shop"), {"all"}
@@ -213,6 +215,7 @@ async def test_background_work_that_stands_still_is_listed_until_it_moves(tmp_pa
         assert await ids(node) == []
 
 
+@pytest.mark.long
 @virtual
 async def test_a_client_follows_a_crash_loop_from_its_start_to_its_end():
     async with Cluster(2) as cluster, cluster.client() as client:
@@ -361,6 +364,7 @@ class Checkout(fdn.Config):
     batch: int = 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pause_s", [1, 25])
 @virtual
 async def test_the_headline_names_the_second_bad_release(pause_s):

@@ -67,6 +67,7 @@ def test_a_rule_names_its_window_and_gives_its_figures_as_fields(when, kind, val
     assert (found.alert.text, found.alert.numbers) == (f"{text} (cluster)", numbers)
 
 
+@pytest.mark.long
 @virtual
 async def test_rules_express_a_ratio_a_slope_and_an_absence():
     rules = [

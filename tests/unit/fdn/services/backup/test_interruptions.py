@@ -37,6 +37,7 @@ async def dry_run(node, blocks):
     return await ask(node, requests.BeginRestore(parser.manifest(), "a.fdn", dry_run=True))
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("stop_after", [0, 99])
 @pytest.mark.parametrize("replace", [False, True])
 @virtual
@@ -88,6 +89,7 @@ async def test_a_repeated_restore_names_a_stream_that_took_events_meanwhile():
         assert "streams/orders" in note
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("subjects", ["", "orders.new"])
 @virtual
 async def test_a_restore_removes_the_closed_leftovers_of_the_restore_that_it_replaces(subjects):
@@ -108,6 +110,7 @@ async def test_a_restore_removes_the_closed_leftovers_of_the_restore_that_it_rep
         assert await backed_up(node)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("second", [0, 1])
 @pytest.mark.parametrize("delay_s", [0, 0.02])
 @virtual
@@ -125,6 +128,7 @@ async def test_one_of_two_simultaneous_restores_succeeds(second, delay_s):
         assert (await ask(new[0], requests.ReadBackupStatus())).restore is None
 
 
+@pytest.mark.long
 @virtual
 async def test_a_restore_that_another_has_taken_over_writes_nothing_more():
     blocks, events = await filled()
@@ -138,6 +142,7 @@ async def test_a_restore_that_another_has_taken_over_writes_nothing_more():
         assert await events_of(new[0]) == events
 
 
+@pytest.mark.long
 @virtual
 async def test_a_late_abort_lets_the_restore_finish_and_a_repetition_says_so(monkeypatch):
     blocks, events = await filled()

@@ -40,6 +40,7 @@ async def written(node, blocks):
     return id
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize(("options", "is_updated"), [({"events_max": 1000}, False), ({"events_max": 3}, True)])
 @virtual
 async def test_sweeps_and_expiries_during_a_slow_restore_remove_only_what_has_expired(options, is_updated):
@@ -93,6 +94,7 @@ LOSSES = {
 }
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("what", LOSSES)
 @virtual
 async def test_a_restore_that_has_lost_data_fails_and_can_be_repeated(what, monkeypatch):
@@ -146,6 +148,7 @@ async def test_a_restore_that_is_too_large_to_read_back_in_time_reports_it(monke
         assert await events_of(new[0]) == events
 
 
+@pytest.mark.long
 @virtual
 async def test_a_replacing_restore_never_hides_a_key_that_the_backup_holds():
     async with Cluster(1, expect=1) as cluster:

@@ -202,6 +202,7 @@ async def test_a_backup_under_load_shows_one_moment_of_keys_streams_actors_and_t
         assert len(await node.tasks.list("bill", limit=1000)) == added
 
 
+@pytest.mark.long
 @virtual
 async def test_a_group_goes_on_from_its_position_with_its_dead_letters_and_misses_nothing_at_the_gap():
     app, handled = fdn.App("billing"), []
@@ -263,6 +264,7 @@ async def test_a_restore_by_name_touches_nothing_else_and_replaces_only_on_reque
         assert (await node.tasks.get("parcel")).name == "ship"
 
 
+@pytest.mark.long
 @virtual
 async def test_an_interrupted_restore_is_a_problem_also_after_a_restart_and_can_be_repeated():
     async with Cluster(1) as old:
@@ -290,6 +292,7 @@ async def test_an_interrupted_restore_is_a_problem_also_after_a_restart_and_can_
         assert "restore_unfinished" not in await problem_ids(node)
 
 
+@pytest.mark.long
 @virtual
 async def test_one_node_makes_each_scheduled_backup_old_files_go_and_failures_are_problems(tmp_path):
     folder = tmp_path / "backups"
@@ -385,7 +388,7 @@ async def test_a_leader_keeps_no_restored_rows_in_memory(tmp_path):
         assert held < offset / 3
 
 
-@pytest.mark.long(keep_one_in=2)
+@pytest.mark.long
 @pytest.mark.parametrize("when", [{"every_s": 30}, {"cron": "* * * * *"}])
 @virtual
 async def test_an_empty_cluster_writes_no_backup_and_a_restore_makes_one_due(tmp_path, when):

@@ -72,6 +72,7 @@ async def test_a_client_runs_typed_tasks_and_steps_with_progress_and_headers():
         assert await (await cluster[0].submit(order, parcel)).result(10) == later
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("worker", ["node", "client"])
 @pytest.mark.parametrize("source", ["loop", "thread"])
 @pytest.mark.parametrize("state", ["succeeded", "failed"])
@@ -141,6 +142,7 @@ async def test_a_timeout_that_the_options_exclude_is_not_retried(options):
         assert ((await run.info()).state, (await run.info()).attempts) == ("failed", 1)
 
 
+@pytest.mark.long
 @virtual
 async def test_limits_hold_over_workers_and_until_a_cancelled_run_has_stopped():
     running, most, release = [], [0], asyncio.Event()
@@ -473,6 +475,7 @@ async def test_a_worker_that_one_node_refuses_returns_to_a_node_that_takes_it():
         assert "client" in [await run.result(30) for run in runs]
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("option", ["per", "unique"])
 @pytest.mark.parametrize("key", ["header:tenant", "from", "user-id"])
 @virtual

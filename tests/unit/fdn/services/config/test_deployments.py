@@ -76,6 +76,7 @@ async def test_the_stored_values_of_a_field_that_becomes_a_secret_are_sealed():
         assert old.now.token == new.now.token.reveal() == "hush-1"
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize(("author", "wait_s"), [("bob", 0), ("ann", 3601)])
 @virtual
 async def test_only_a_numbered_rollback_undoes_a_rollback(author, wait_s):
@@ -98,6 +99,7 @@ def deploy_batch(node, value):
     tree.apply(tree.saved.state)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("author", ["healer", "ann"])
 @virtual
 async def test_a_drift_repair_lasts_until_the_local_values_agree(author):
@@ -114,6 +116,7 @@ async def test_a_drift_repair_lasts_until_the_local_values_agree(author):
         assert {it.now.batch for it in configs} == {1}
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("silent_s", [5, 10])
 @virtual
 async def test_a_drift_repair_ends_soon_after_a_silent_member_answers(silent_s, monkeypatch):
@@ -140,6 +143,7 @@ async def test_a_drift_repair_ends_soon_after_a_silent_member_answers(silent_s, 
         await until(lambda: {it.now.batch for it in configs} == {4}, timeout_s=3)
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("number", [1, None])
 @pytest.mark.parametrize("is_deployed", [True, False])
 @virtual
@@ -160,6 +164,7 @@ async def test_a_rollback_does_not_make_a_drift_repair_last(number, is_deployed)
             assert (configs[0].now.batch, configs[0].now.timeout_s != before.timeout_s) == (4, True)
 
 
+@pytest.mark.long
 @virtual
 async def test_a_drift_repair_outlasts_a_short_absence_of_the_differing_node():
     async with started() as (cluster, configs):
@@ -171,6 +176,7 @@ async def test_a_drift_repair_outlasts_a_short_absence_of_the_differing_node():
             assert (await configs[0].explain("batch"))["layer"] == layer
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("verb", ["set", "override"])
 @pytest.mark.parametrize(("more", "nodes"), [({}, ("n1",)), ({"batch": 2}, ("n1", "n2"))])
 @virtual

@@ -44,6 +44,7 @@ async def play(cluster, script):
     return take_back
 
 
+@pytest.mark.long(keep_one_in=11)
 @pytest.mark.parametrize(
     ("script", "restorable"),
     [
@@ -89,6 +90,7 @@ async def test_a_trial_that_is_aborted_before_the_first_switch_ends_the_experime
             await take_back.run(history, [2], (), base=2, why="", lease_s=60)
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(
     ("script", "kind", "command"),
     [

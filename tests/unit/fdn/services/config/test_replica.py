@@ -5,6 +5,7 @@ from fdn.testing import until, virtual
 from tests.unit.fdn.services.config.shop import Shop, ask, journal, started
 
 
+@pytest.mark.long
 @virtual
 async def test_a_cut_off_node_goes_on_and_its_changes_are_offered_or_merged():
     async with started() as (cluster, (one, _, cut)):
@@ -30,6 +31,7 @@ async def test_a_cut_off_node_goes_on_and_its_changes_are_offered_or_merged():
         assert (one.now.open, cut.now.open, (await ask(cluster[2], "status"))["overrides"]) == (False, False, [])
 
 
+@pytest.mark.long
 @virtual
 async def test_a_node_without_a_verdict_leaves_its_trial():
     async with started(preset="wan") as (cluster, configs):

@@ -46,6 +46,7 @@ async def test_a_rollback_succeeds_if_retries_fill_the_history(count):
         assert config.now.batch == 5
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize(("wait_s", "why"), [(3601, ""), (0, "another push")])
 @virtual
 async def test_a_rollback_of_a_release_without_effect_names_the_real_change(wait_s, why):
@@ -57,6 +58,7 @@ async def test_a_rollback_of_a_release_without_effect_names_the_real_change(wait
         assert config.now.batch == 5
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("ending", ["failure", "rollback"])
 @pytest.mark.parametrize("is_release_later", [False, True])
 @virtual
@@ -80,6 +82,7 @@ async def test_a_rollback_after_a_reverted_trial_spares_the_stable_release(endin
         assert config.now == before
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("reasons", [("", ""), ("the trial", "its base")])
 @pytest.mark.parametrize("staging", [{}, {"first": 0.3, "watch": 60}])
 @virtual
@@ -103,6 +106,7 @@ async def test_the_healer_undoes_its_own_release_after_a_reverted_trial():
         assert config.now.timeout_s == 2
 
 
+@pytest.mark.long
 @virtual
 async def test_a_later_write_does_not_renew_the_refusal_after_a_reverted_trial(monkeypatch):
     monkeypatch.setattr("fdn.services.config.config_rollback._RECENT_S", 10.0)

@@ -4,6 +4,7 @@ import itertools
 import json
 
 import aiohttp
+import pytest
 
 from fdn.errors import Unreachable
 from fdn.services.dashboard.authentication import DashboardAuthenticator, DashboardUser
@@ -53,6 +54,7 @@ def bearer(token):
     return {"Authorization": f"Bearer {token}"}
 
 
+@pytest.mark.long
 def test_every_method_and_route_needs_a_token_and_a_reader_changes_nothing():
     async def main():
         async with served(DashboardAuthenticator([OPERATOR, READER])) as (status, source, server, _):

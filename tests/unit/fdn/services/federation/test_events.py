@@ -74,6 +74,7 @@ def with_stream() -> fdn.App:
     return app
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("how", ["kill", "stop"])
 @virtual
 async def test_events_go_on_through_the_other_remote_gateway(how: str):
@@ -96,6 +97,7 @@ async def test_events_go_on_through_the_other_remote_gateway(how: str):
         assert 100 - len(heard) <= forwarder(east).lost <= (50 if how == "kill" else 0)
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("options", [{}, {"delivery": "at_least_once"}])
 @virtual
 async def test_two_gateways_keep_the_order_across_patterns_and_keys(options: dict[str, Any]):
@@ -141,6 +143,7 @@ async def test_at_least_once_events_cross_after_a_cut(monkeypatch: pytest.Monkey
         assert heard == list(range(100))
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("is_one_way", [False, True])
 @virtual
 async def test_stored_events_cross_once_after_a_cut(monkeypatch: pytest.MonkeyPatch, is_one_way: bool):
@@ -189,6 +192,7 @@ async def test_an_event_arrives_once_over_a_direct_link_and_a_hub(is_mesh: bool)
         assert [collections.Counter(it) for it in heard] == [{"both routes": 1, "only the hub": 1}] * 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["at_most_once", "at_least_once", "stored"])
 @virtual
 async def test_an_event_arrives_once_over_two_hubs_and_two_gateways(how: str):
@@ -246,6 +250,7 @@ async def test_effectively_once_events_cross_once_although_confirmations_are_los
         assert not forwarder(east).lost
 
 
+@pytest.mark.long
 @virtual
 async def test_stored_events_outlive_all_gateways_in_order_and_do_not_return():
     async with World() as world:
@@ -298,6 +303,7 @@ async def test_stored_events_cross_before_and_after_an_upgrade_is_confirmed(monk
         assert (heard.count(0), heard.count(59)) == (1, 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("kind", "count", "size"), [("cast", 3000, 0), ("publish", 400, 2**18)])
 @virtual
 async def test_a_burst_slows_its_sender(kind: str, count: int, size: int):
@@ -347,6 +353,7 @@ async def test_at_least_once_casts_are_handled_beyond_a_cut(monkeypatch: pytest.
         assert handled == set(range(30))
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("is_declared", [False, True])
 @virtual
 async def test_a_link_goes_on_from_its_position_after_a_restore(is_declared: bool):

@@ -62,6 +62,7 @@ async def with_same_names(world: World, west: fdn.App, east: fdn.App) -> fdn.Nod
     return gateway
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(
     ("is_west_healthy", "is_east_healthy", "wanted"), [(True, True, "e2"), (True, False, "w2"), (False, False, "w2")]
 )

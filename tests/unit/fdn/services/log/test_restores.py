@@ -112,7 +112,7 @@ async def assert_equal_copies(cluster, part):
     assert contents[0] == contents[1] == contents[2]
 
 
-@pytest.mark.long(keep_one_in=4)
+@pytest.mark.long(keep_one_in=9)
 @pytest.mark.parametrize(
     ("lost", "later"), [(4, 0), (0, 0), (1, 0), (20, 0), ("created", 0), ("created anew", 0), ("deleted", 0), (1, 20)]
 )
@@ -151,7 +151,7 @@ async def test_a_late_snapshot_never_wins_over_the_events_after_the_restore(lost
         )
 
 
-@pytest.mark.long(keep_one_in=3)
+@pytest.mark.long
 @pytest.mark.parametrize(("lost", "log_bytes"), [(3, 2**20), (0, 2**20), (1, 1)])
 @virtual
 async def test_a_partition_names_the_work_that_it_discards(lost, log_bytes):
@@ -185,6 +185,7 @@ async def test_a_partition_names_the_work_that_it_discards(lost, log_bytes):
         assert problem.sentence.endswith("have 2 of 3 copies in working order")
 
 
+@pytest.mark.long
 @virtual
 async def test_a_latecomer_and_one_intact_copy_go_on():
     async with Cluster(5, expect=5, consensus=fdn.settings.ConsensusSettings(voters_target=5)) as cluster:

@@ -47,7 +47,7 @@ def test_only_lasting_delays_of_the_other_replicas_excuse_a_slow_disk(others_wri
     assert own.is_slower_than_peers(ROWS, {"b": 0, "c": other.peak}) is is_slow
 
 
-@pytest.mark.long(keep_one_in=2)
+@pytest.mark.long
 @pytest.mark.parametrize("are_all_slow", [False, True])
 @virtual
 async def test_a_slow_leader_hands_over_unless_all_disks_are_slow(are_all_slow):

@@ -134,6 +134,7 @@ async def test_subjects_that_merge_count_once_in_the_history():
         }
 
 
+@pytest.mark.long
 @virtual
 async def test_rates_stay_right_while_nodes_start_and_stop():
     async def load():

@@ -40,7 +40,7 @@ def warnings_of(caplog):
     return [it.getMessage() for it in caplog.records if it.levelno == logging.WARNING and "stops with" in it.msg]
 
 
-@pytest.mark.long(keep_one_in=2)
+@pytest.mark.long
 @pytest.mark.parametrize("copies", [0, 1])
 @virtual
 async def test_replacing_every_machine_under_traffic_loses_nothing(copies):
@@ -74,6 +74,7 @@ async def test_replacing_every_machine_under_traffic_loses_nothing(copies):
         assert (await last.quorum("carts", ["n4", "n5", "n6"]).read("4711")).value == b"tea"
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("order", [("n1", "n2"), ("n3", "n1")])
 @virtual
 async def test_replicas_follow_the_members_from_one_node_to_three_and_back(order):
@@ -92,6 +93,7 @@ async def test_replicas_follow_the_members_from_one_node_to_three_and_back(order
         assert await events_of(cluster[last]) == [0, 1, 2]
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("copies", [1, 3])
 @virtual
 async def test_a_first_stream_that_only_consensus_knows_moves_too(copies, monkeypatch):
@@ -150,6 +152,7 @@ async def test_a_plain_stop_warns_only_when_it_takes_a_majority(caplog):
         assert "the majority of consensus, which keeps 1 of 3 voters" in warning
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("stopped", ["n1", "n2"])
 @virtual
 async def test_the_second_of_two_nodes_goes_on_after_a_plain_stop(stopped):

@@ -7,6 +7,7 @@ import pytest
 from fdn.testing import Cluster, virtual
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("end", ["kill", "crash", "restart", "stop"])
 @virtual
 async def test_the_death_of_a_member_is_a_gap_for_the_subscribers_of_stored_subjects(end):

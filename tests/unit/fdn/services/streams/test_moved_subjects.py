@@ -43,6 +43,7 @@ async def test_a_release_that_splits_its_stream_loses_no_event(caplog):
         assert "not in force" not in caplog.text
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("is_in_settings", [False, True])
 @virtual
 async def test_a_subject_returns_when_the_node_that_removed_it_has_left(is_in_settings, caplog):
@@ -141,6 +142,7 @@ async def test_a_wider_pattern_returns_when_the_node_that_narrowed_it_has_left()
         assert await payloads(cluster[0], stream="shop") == [1]
 
 
+@pytest.mark.long
 @virtual
 async def test_a_former_stream_without_a_leader_delays_only_its_own_events():
     async with Cluster(3) as cluster:
@@ -163,6 +165,7 @@ async def test_a_former_stream_without_a_leader_delays_only_its_own_events():
         assert seen == [2, 1]
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("is_client", [False, True])
 @virtual
 async def test_a_former_stream_without_a_leader_does_not_use_up_a_short_timeout(is_client):

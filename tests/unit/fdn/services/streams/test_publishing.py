@@ -199,6 +199,7 @@ async def test_a_publisher_demands_storage_and_learns_of_duplicates(is_client, d
         assert await stored(cluster[0]) == [0, 1, 2]
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("removal", ["purge", "keep"])
 @virtual
 async def test_a_purge_ends_an_events_retries_and_frees_its_id_and_retention_does_not(removal):

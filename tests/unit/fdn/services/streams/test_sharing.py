@@ -36,6 +36,7 @@ async def declared(steps, **settings):
         return ",".join(info.subjects), info.keep, "stream_limit_differs" in found
 
 
+@pytest.mark.long(keep_one_in=11)
 @pytest.mark.parametrize(
     ("steps", "expected", "is_kept"),
     [

@@ -50,6 +50,7 @@ async def test_each_run_starts_its_subscriptions_and_services_afresh(ending):
         assert await node.publish("n", 9) == 0
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("face", ["node", "client"])
 @pytest.mark.parametrize("ending", ["raises", "returns", "stops", "moves"])
 @virtual
@@ -107,6 +108,7 @@ async def test_tasks_subscriptions_and_services_end_with_the_run(ending, face):
                 assert event.payload == 1
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("face", ["node", "client"])
 @pytest.mark.parametrize("kind", ["plain", "async"])
 @virtual
@@ -214,6 +216,7 @@ async def test_a_handler_can_stop_its_own_tree():
         assert [it.kind async for it in tree.monitor()] == ["stopped"]
 
 
+@pytest.mark.long
 @virtual
 async def test_each_run_of_a_child_finds_the_trees_that_it_has_spawned():
     crew, names = Crew(), []

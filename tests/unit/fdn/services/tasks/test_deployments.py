@@ -158,6 +158,7 @@ async def test_a_revoked_task_ends_its_run_and_is_not_retried(fails, state):
         assert (await run.status(), effects) == (state, ["run"])
 
 
+@pytest.mark.long
 @virtual
 async def test_a_revocation_stops_no_run_that_begins_at_that_moment():
     app, ends = fdn.App(), []

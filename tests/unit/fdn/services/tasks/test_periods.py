@@ -15,6 +15,7 @@ async def order(flow: fdn.Flow) -> None:
     await flow.signal("paid")
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("action", ["cancel", "retry"])
 @pytest.mark.parametrize(
     ("bounds", "listed", "taken"),

@@ -44,6 +44,7 @@ async def running(place, function, interceptors=(), **options):
         yield outcome
 
 
+@pytest.mark.long(keep_one_in=5)
 @PLACES
 @pytest.mark.parametrize(
     ("options", "retried"),

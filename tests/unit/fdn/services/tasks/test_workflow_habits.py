@@ -227,6 +227,7 @@ async def after_edit(old: fdn.App, new: fdn.App, **resumes: bool) -> Any:
         return (info := await run.info()).error or info.result
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(
     ("old", "new", "reason"),
     [
@@ -342,7 +343,7 @@ class CountingCarrier(Carrier):
         return await super().quote()
 
 
-@pytest.mark.long(keep_one_in=3)
+@pytest.mark.long(keep_one_in=10)
 @pytest.mark.parametrize(
     "step",
     [

@@ -202,6 +202,7 @@ async def test_a_retry_keeps_a_fallback_and_the_work_of_other_branches(source, e
         assert await retried(run, "a", keep="a" in expected) == expected
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("call", ["step(it)", "flow.child(work, it)", "flow.child(part, it)"])
 @pytest.mark.parametrize(
     "source",
