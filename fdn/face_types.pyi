@@ -1775,7 +1775,7 @@ class BlockingQueue:
     def end(self, hold: BlockingHold, error: BaseException | None = ...) -> None:
         """Release `hold` as the end of an `async with` block does. Pass the block's exception as `error`."""
     def __iter__(self) -> Generator[BlockingHold]:
-        """Yield each item, and wait through idle times and outages. The iteration ends when the node drains."""
+        """Yield each item, and wait through idle times and outages. The iteration ends with a drain."""
     def batches(self, size: int, within: Duration = ...) -> Generator[BlockingItemBatch]:
         """Yield lists of items, which `async with batch` settles as one. The rules of `async for item` apply."""
     def put(self, value: bytes | str, *, timeout: Duration | None = ...) -> int:
