@@ -42,6 +42,7 @@ STAYING: Final = {
     "These wait for the operating system, whose errors are no `fdn.Error`.": (
         "bridge/tunnels/tunnel_end:_accept",
         "coordination/founding/bootstrap_driver:_resolve_join",
+        "hosting/drain_barrier:wait",
         "hosting/restarts:feed",
         "runtime/parts/part_host:_imported",
     ),
