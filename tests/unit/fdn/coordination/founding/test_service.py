@@ -40,9 +40,7 @@ async def test_an_address_list_needs_expect(caplog):
 
 
 @virtual
-async def test_both_groups_name_the_same_node_to_restart(caplog, monkeypatch):
-    # Cluster ids sort by the second of the wall clock, which does not follow virtual time.
-    monkeypatch.setattr("fdn.coordination.raft_group.member.time", asyncio.get_running_loop())
+async def test_both_groups_name_the_same_node_to_restart(caplog):
     async with Cluster() as cluster:
         await cluster.start(**SEED)
         survivor = await cluster.start(**SEED)
