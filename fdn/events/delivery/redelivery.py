@@ -5,7 +5,7 @@ when the handler has finished it or given it back.
 
 A copy loses its receiver when that node is gone, restarts, refuses the copy, or gives it back. Only a copy for a queue
 group or a cast target can be rerouted. A copy that only an absent member can take is *kept* for that member: see
-`fdn.events.delivery.absences`. If no member can take a group's event, or a copy that was once acknowledged or kept, the
+`fdn.events.delivery.absences`. If an event's group is empty, or no member takes a once acknowledged or kept copy, the
 copy is *parked* for up to `delivery.member_wait_s`. Any other copy without a receiver is given up, logged, and reported
 as a `DeliveryGivenUp` fact.
 
@@ -376,7 +376,8 @@ class Redelivery:
             term = message.identity and message.identity.term
             may_wait = copy.was_queued or (term is not None and term.is_repeated)
             is_for_workers = message.kind == Kind.EVENT and not copy.group.startswith(LINK_GROUP_PREFIX)
-            if is_for_workers and not (may_wait or copy.kept_until):
+            is_vacant = is_for_workers and not self._members(message.kind, message.to, copy.group)
+            if is_vacant and not (may_wait or copy.kept_until):
                 may_wait = True
                 message.unconfirmed.append((last, reason))  # a confirmation does not wait for the next member
             copy.parked_until = now + self._settings.member_wait_s if may_wait else copy.kept_until
@@ -440,7 +441,11 @@ class Redelivery:
 
     def _watch_copies(self) -> None:
         """Enforce the limits on unhandled copies, and start the query timer and the park timer if needed."""
-        self._dropped += len(self._copies.trim())
+        for copy in self._copies.trim():
+            self._dropped += 1
+            if copy.parked_until:
+                self._sender.count_given_up(copy)
+                self.unflushed += not copy.was_queued
         if not self._dropped_logged:  # later drops are summed up by the query timer
             self._log_dropped()
         if self._query_timer is None:

@@ -208,11 +208,14 @@ class Sender:
 
     def give_up(self, copy: MessageCopy, reason: str) -> list[Effect]:
         """Give up a copy that lost its node and has no other receiver."""
-        # A copy that a receiver had acknowledged is counted as lost by `Redelivery` instead.
-        self._given_up += not copy.was_queued
-        self._report_abandoned(copy)
+        self.count_given_up(copy)
         copy.message.unconfirmed.append((copy.tried[-1] if copy.tried else "", reason))
         return [GaveUp(copy, reason), *self.release(copy)]
+
+    def count_given_up(self, copy: MessageCopy) -> None:
+        """Count a lost copy, and report it to its client. `Redelivery` counts one that a receiver had acknowledged."""
+        self._given_up += not copy.was_queued
+        self._report_abandoned(copy)
 
     def release(self, copy: MessageCopy) -> list[Effect]:
         """Free the buffer space of a copy that has left its stream."""
@@ -310,8 +313,7 @@ class Sender:
     def drop_kept(self, copy: MessageCopy) -> None:
         """Give up a kept copy. The driver reports it."""
         self._drop(copy)
-        self._given_up += not copy.was_queued
-        self._report_abandoned(copy)
+        self.count_given_up(copy)
         self.release(copy)
 
     def recall(self, node: str, can_move: Callable[[MessageCopy], bool], reason: str) -> list[Effect]:

@@ -6,7 +6,7 @@ import pytest
 
 import fdn
 from fdn.bridge.receivers import full_group
-from fdn.settings import CallSettings, DataSettings
+from fdn.settings import CallSettings, DataSettings, DeliverySettings
 from fdn.testing import Cluster, virtual
 from tests.unit.fdn.services.client_workers.test_workers import blocked
 
@@ -156,6 +156,20 @@ async def test_events_for_a_group_that_has_just_lost_its_last_member_are_given_u
         await cluster[0].publish("orders.new", delivery="at_least_once")
         await cluster.advance(70)
         assert await cluster[0].flush() == 1
+
+
+@pytest.mark.parametrize("sender", ["node", "client"])
+@virtual
+async def test_flush_counts_the_events_that_overflow_the_wait_for_a_groups_next_member(sender):
+    async with Cluster(2, delivery=DeliverySettings(unhandled_max=10)) as cluster:
+        worker, publisher = cluster.client("n2"), cluster[0] if sender == "node" else cluster.client("n1")
+        await worker.subscribe("orders", recorder([]), queue="workers")
+        await cluster.settle()
+        await worker.drain()
+        await cluster.settle()
+        for number in range(25):
+            await publisher.publish("orders", number, delivery="at_least_once")
+        assert await publisher.flush() == 15
 
 
 @virtual
