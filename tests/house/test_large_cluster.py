@@ -7,6 +7,7 @@ import pytest
 from tools.soaks import cluster
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("start", ["", "--fork"])
 def test_a_small_cluster_forms_and_agrees(capsys, start):
     assert cluster.run(f"--nodes 3 --preset local --settle 0 --idle 100ms --json {start}".split()) == 0

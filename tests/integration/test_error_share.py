@@ -36,6 +36,7 @@ class Cart:
         return fail(way, node)
 
 
+@pytest.mark.long
 def test_only_the_errors_of_a_handlers_own_calls_are_its_faults():
     with contextlib.ExitStack() as stack:
         node = stack.enter_context(fdn.sync.Node(app, name="n1"))

@@ -73,6 +73,7 @@ def on_order(line: Line) -> None: ...
 def greet(client: fdn.sync.Client, customer: Customer | None = None) -> str: ...
 
 
+@pytest.mark.long
 def test_the_parser_accepts_the_documents_and_refuses_spoiled_ones(tmp_path):
     texts = []
     for name in (__name__, "tests.integration.gateway.shop"):

@@ -148,6 +148,7 @@ else require("fdn-client").connect({ timeout: "60s" }).then((client) => {
 """
 
 
+@pytest.mark.long
 def test_a_commonjs_thread_logs_an_actor_and_ends_without_its_process(project, node):
     (project / "thread.cjs").write_text(THREAD)
     assert run("node", "thread.cjs", cwd=project, env=environment(node)) == '{"cart":{}}\n'

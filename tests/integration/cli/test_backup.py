@@ -68,6 +68,7 @@ def test_backups_need_their_permissions_are_audited_and_bring_the_rules_back(tmp
         assert status(node, ops, "backup b.fdn") == 0
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("passphrase", ["", "secret"])
 def test_a_backup_replaces_only_a_state_from_which_its_cluster_descends(tmp_path, monkeypatch, passphrase):
     monkeypatch.chdir(tmp_path)

@@ -19,7 +19,7 @@ PROGRAM = Path(__file__).with_name("worker_program.py")
 NAMES = [f"{fate}-{kind}" for kind in ("node", "client") for fate in ("healthy", "killed", "frozen")]
 
 
-@pytest.mark.long(keep_one_in=2)
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("is_client", [False, True])

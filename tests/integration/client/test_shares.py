@@ -54,7 +54,7 @@ def by_group_events(front):
         return names
 
 
-@pytest.mark.long(keep_one_in=5)
+@pytest.mark.long(keep_one_in=11)
 @pytest.mark.parametrize("node", SPREAD)
 @pytest.mark.parametrize("served", [by_calls, by_streams, by_group_events])
 def test_eight_equal_workers_get_shares_within_a_tenth_of_each_other(shop, served, node):

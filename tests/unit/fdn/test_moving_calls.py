@@ -144,6 +144,7 @@ PATHS = [("n1", "node"), ("node", "n1"), ("n1", "n1"), ("n1", "n2"), ("n2", "n1"
 paths = pytest.mark.parametrize(("caller_at", "server_at"), PATHS)
 
 
+@pytest.mark.long(keep_one_in=3)
 @paths
 @pytest.mark.parametrize("slow", ["producer", "reader"])
 @virtual
@@ -159,6 +160,7 @@ async def test_each_kind_of_call_outlives_the_stops_of_the_nodes_between_its_end
         assert not relays(cluster)
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("seed", range(6))
 @virtual
 async def test_calls_outlive_stops_at_random_moments(seed):
@@ -207,6 +209,7 @@ async def test_a_finished_reply_reaches_its_slow_reader(caller_at, server_at):
         await asyncio.gather(*calls)
 
 
+@pytest.mark.long(keep_one_in=3)
 @paths
 @pytest.mark.parametrize("after_s", [0.06, 0.11, 0.12, 5])
 @virtual
@@ -267,6 +270,7 @@ async def test_large_items_and_replies_move(caller_at, server_at):
         await asyncio.gather(*calls)
 
 
+@pytest.mark.long(keep_one_in=5)
 @pytest.mark.parametrize(("caller_at", "server_at"), [("n1", "node"), ("node", "n1")])
 @pytest.mark.parametrize("after_s", [0.1, 0.11, 0.12, 0.17, 0.18, 3])
 @pytest.mark.parametrize("victim", ["former", "next"])
@@ -371,6 +375,7 @@ async def test_a_call_does_not_move_to_the_connection_of_another_client(tmp_path
         await call
 
 
+@pytest.mark.long(keep_one_in=3)
 @paths
 @pytest.mark.parametrize("slow", ["producer", "reader"])
 @virtual

@@ -28,6 +28,7 @@ CELLS = [
 ]
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(("cell", "method"), CELLS)
 @pytest.mark.parametrize("is_renamed", [False, True])
 @virtual

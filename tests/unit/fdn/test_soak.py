@@ -62,6 +62,7 @@ async def names_in(node):
     return keys + [it.name for it in (*await node.streams.list(), *await node.tasks.counts())]
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("is_member", [True, False])
 @virtual
 async def test_a_soak_passes_through_a_kill_and_removes_only_its_names(tmp_path, is_member):

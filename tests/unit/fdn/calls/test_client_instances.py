@@ -47,6 +47,7 @@ def assert_equal_shares(shares, count):
     assert max(shares.values()) <= 1.1 * min(shares.values()), shares
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("at_once", [1, 4, 50])
 @on_node_and_client
 @virtual
@@ -130,6 +131,7 @@ async def test_a_key_and_an_address_stay_with_a_client_that_moves(is_client):
         assert await owners() == before
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("options", [{}, {"policy": fdn.Policy(retries=1)}, {"match": "load<2"}])
 @pytest.mark.parametrize("caller_at", ["n3", "client of n3", "client of n1"])
 @virtual
@@ -250,6 +252,7 @@ async def test_watches_and_queries_list_each_client():
         await until(lambda: [it.client for it in cluster[1].registry.find("gpu")] == [workers[1].id])
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("pause_s", [0.01, 1])
 @pytest.mark.parametrize("is_stream", [False, True])
 @on_node_and_client

@@ -185,6 +185,7 @@ else:
 """
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(
     ("kind", "how"),
     [

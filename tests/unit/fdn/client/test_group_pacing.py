@@ -28,6 +28,7 @@ def publisher_of(cluster: Cluster, name: str):
     return cluster.client(name.split()[-1]) if name.startswith("client") else cluster[name]
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("sender", ["n1", "n2", "client of n1", "client of n2"])
 @virtual
 async def test_a_slow_member_gets_a_whole_burst(sender):
@@ -54,6 +55,7 @@ async def test_a_member_with_latest_slows_no_publisher():
         assert seen[-1] == BURST - 1
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("sender", ["n1", "n2", "client of n2"])
 @pytest.mark.parametrize("handler", [hang, None])
 @virtual
@@ -99,6 +101,7 @@ async def test_other_members_get_the_share_of_a_hung_member(home, handler):
         assert seen == list(range(100))
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.slow
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("sender", ["node", "client"])

@@ -30,6 +30,7 @@ def sender(client, receiver, **options):
     return lambda number, **more: send("orders", number, **{"delivery": "at_least_once", "key": "k"} | options | more)
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("delivery", ["at_least_once", "effectively_once"])
 @pytest.mark.parametrize("receiver", RECEIVERS)
 @pytest.mark.parametrize(("fault", "next_node"), [("cut", "n2"), ("pause", "n3"), ("kill", "n2"), ("stop", "n3")])

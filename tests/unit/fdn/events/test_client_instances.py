@@ -42,6 +42,7 @@ async def publish_for(seconds: float, publisher, keys: int = 1, **options) -> in
     return count
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("sender", ["n1", "n3", "client of n2"])
 @pytest.mark.parametrize("options", [{}, ONCE])
 @pytest.mark.parametrize("kind", ["plain", "keyed", "balanced"])
@@ -98,6 +99,7 @@ async def inflict(fault: str, cluster: Cluster, client: fdn.Client) -> None:
         await cluster.stop("n1")
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("fault", ["kill", "freeze", "cut", "cut client", "reset", "stop"])
 @pytest.mark.parametrize(("queue", "has_neighbours"), [("", False), ("", True), ("billing", False)])
 @virtual
@@ -248,6 +250,7 @@ async def test_a_publishers_node_that_stays_silent_is_a_gap():
         assert gaps
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("reader", ["n2", "n3", "client of n2", "client of n3"])
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 @virtual

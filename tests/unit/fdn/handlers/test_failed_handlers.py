@@ -122,6 +122,7 @@ async def test_a_declared_plain_handler_runs_inline_again_after_its_retry():
         assert runs == [1, 1, 2, 3]
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("kind", ["publish", "cast", "durable", "durable on a new leader"])
 @virtual
 async def test_retry_after_sets_the_pause(kind):

@@ -14,6 +14,7 @@ async def move(cluster, client):
     await until(lambda: client.node_name in ("n2", "n3"), timeout_s=30)
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("stale", ["write", "delete"])
 @pytest.mark.parametrize("fault", ["frozen", "frozen midway", "cut", "cut midway", "frozen briefly"])
 @virtual

@@ -23,7 +23,7 @@ def test_a_slow_instance_is_healed_and_its_seed_replays(slow_instance):
     assert play(0).digest == slow_instance.digest
 
 
-@pytest.mark.long(keep_one_in=3)
+@pytest.mark.long(keep_one_in=10)
 @pytest.mark.parametrize(
     "seed",
     [

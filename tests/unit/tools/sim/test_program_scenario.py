@@ -1,3 +1,5 @@
+import pytest
+
 from tools.sim.program_scenario import PLAIN_PROGRAMS, PROGRAMS
 from tools.sim.report import run_seeds
 
@@ -7,20 +9,24 @@ def test_edited_workflows_repeat_nothing_and_skip_nothing():
     assert all(sum(it.figures[name] for it in runs) for name in ("ended", "edited", "cancelled", "retried", "parked"))
 
 
+@pytest.mark.long
 def test_edits_meet_workflows_that_have_failed():
     """The first seed adds a parameter during the undos. The second adds a step beside a stored failure."""
     assert [it.failure for it in run_seeds(PLAIN_PROGRAMS, [904004, 904330])] == [None, None]
 
 
+@pytest.mark.long
 def test_a_check_foresees_a_race_that_a_removed_step_decides():
     """The winner ends with stored results alone, so the loser's open wait gets no stand-in."""
     assert [it.failure for it in run_seeds(PLAIN_PROGRAMS, [905992])] == [None]
 
 
+@pytest.mark.long
 def test_a_check_names_no_call_in_a_branch_that_a_stored_failure_cancels():
     assert [it.failure for it in run_seeds(PLAIN_PROGRAMS, [907696])] == [None]
 
 
+@pytest.mark.long
 def test_a_check_has_no_doubt_about_new_steps_behind_a_removed_last_step():
     assert [it.failure for it in run_seeds(PLAIN_PROGRAMS, [908830])] == [None]
 

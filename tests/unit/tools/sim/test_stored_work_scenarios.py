@@ -7,6 +7,7 @@ from tools.sim.report import Violation, run_seeds
 from tools.sim.signature_scenario import SIGNATURES
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize(
     ("scenario", "target", "fault", "reason"),
     [
@@ -22,6 +23,7 @@ def test_seeds_pass_until_a_fault_is_planted(scenario, target, fault, reason, mo
         run_seeds(scenario, range(6))
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize(
     ("target", "fault", "reason"),
     [

@@ -121,6 +121,7 @@ async def test_the_first_acknowledgement_stays_while_one_of_its_holders_is_down(
         await check_that_it_follows(cluster, "n3", 1)
 
 
+@pytest.mark.long
 @virtual
 async def test_two_latecomers_of_five_follow_also_after_a_second_restore(tmp_path):
     async with Cluster(5, expect=5) as cluster:
@@ -133,6 +134,7 @@ async def test_two_latecomers_of_five_follow_also_after_a_second_restore(tmp_pat
                 await check_that_it_follows(cluster, name, new)
 
 
+@pytest.mark.long
 @virtual
 async def test_a_latecomer_follows_when_it_alone_is_restored_again(tmp_path):
     async with Cluster(3, expect=3) as cluster:

@@ -128,6 +128,7 @@ async def test_no_event_overtakes_a_retry_that_a_drain_returns(publisher):
     assert finished == list(range(0, EVENTS, KEYS))
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("gap_s", [0, 0.002, 0.2])
 @pytest.mark.parametrize(("publisher", "successor"), [(0, 0), (1, 0), (0, 1), (1, 1), (1, 2)])
 @pytest.mark.parametrize("kind", ["node", "client"])

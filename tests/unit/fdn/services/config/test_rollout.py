@@ -92,6 +92,7 @@ def app_with(kind, work_s=lambda node: 0.05):
     return app, lambda *_: asyncio.sleep(0)
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("kind", ["task", "step", "actor", "alarm", "durable event", "timer"])
 @virtual
 async def test_a_trial_that_fails_work_is_reverted(kind):

@@ -112,7 +112,7 @@ async def assert_equal_copies(cluster, part):
     assert contents[0] == contents[1] == contents[2]
 
 
-@pytest.mark.long(keep_one_in=9)
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("lost", "later"), [(4, 0), (0, 0), (1, 0), (20, 0), ("created", 0), ("created anew", 0), ("deleted", 0), (1, 20)]
 )

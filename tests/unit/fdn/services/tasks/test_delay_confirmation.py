@@ -171,6 +171,7 @@ async def read_in_batches(shop, subscription):
             shop.order(batch[0].payload)
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("host", HOSTS)
 @pytest.mark.parametrize("delivery", ["at_least_once", "group", "durable"])
 @pytest.mark.parametrize(

@@ -160,6 +160,7 @@ async def test_arguments_that_cannot_be_stored_fail_the_work_and_repeat_nothing(
     assert runs == ["a"]
 
 
+@pytest.mark.long
 @virtual
 async def test_new_arguments_survive_the_loss_of_any_node_and_keep_the_id_and_the_key():
     app, runs = fdn.App("mail"), []

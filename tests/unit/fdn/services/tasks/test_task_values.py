@@ -247,6 +247,7 @@ def checksum_of(keys):
     return hashlib.sha256(repr(keys).encode()).hexdigest()[:12]
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("case", KEYED)
 @virtual
 async def test_keys_are_those_of_the_last_release_and_hold_across_the_confirmation(case, caplog):

@@ -488,6 +488,7 @@ async def test_a_cancellation_parks_if_the_function_cannot_reach_its_history(def
         assert (await run.status(), effects) == ("cancelled", ["rent", *["stop"] * (not is_forced), "-rent"])
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("wait", ["flow.signal('go')", "step('slow', 999)"])
 @pytest.mark.parametrize("how", ["cancelled", "limited"])
 @virtual
